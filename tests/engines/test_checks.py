@@ -88,7 +88,7 @@ class AgainstF32(Trained):
 
     def test_rounded_weights_pass_with_their_loss_stated(self):
         for quant, least, most in (("f16", -0.001, 0.001), ("int8", -0.02, 0.02), ("int4", 0.05, 0.4)):
-            self.deploy(f"small --quant {quant}", quant)
+            self.deploy(f"small --quant {quant} --rounding plain", quant)
             parts = self.check(f"{quant} --lengths 1024 --against f32.json")
             with self.subTest(quant):
                 self.assert_sound(parts, "perplexity", "recall", "chat", "equality", "distance")
@@ -139,7 +139,7 @@ class AgainstLlama(Trained):
         self.assert_sound(self.check("llama --lengths 512 --save llama.json"), "recall", "chat")
         self.deploy("small")
         self.assert_sound(self.check("m --only chat --against llama.json"), "chat", "distance")
-        self.deploy("small --quant int4", "int4")
+        self.deploy("small --quant int4 --rounding plain", "int4")
         parts = self.check("int4 --only distance --against llama.json --max-distance 0.05")
         self.assert_part(parts["distance"], "failed")
 

@@ -28,9 +28,11 @@ PROMPT = "1, 2, 3, 4, 5, 6,"
 TOKENS = 48
 # A request that sees several crashes within its first tokens is refused as their cause.
 TOKENS_BEFORE_KILL = 10
+# vLLM overwrites its environment, so a shell notes it first.
+NOTE_INTERFACES = ["sh", "-c", 'env | grep -e ^NCCL_ -e ^GLOO_ >>"$MOCK_LOG/variables"; exec "$@"', "sh"]
 ENGINE = f"""[engines.vllm]
 kind = "vllm"
-command = {json.dumps(FLAGS.split())}
+command = {json.dumps(NOTE_INTERFACES + FLAGS.split())}
 env = {{ OMP_NUM_THREADS = "1", TORCHDYNAMO_DISABLE = "1", VLLM_CPU_OMP_THREADS_BIND = "nobind" }}
 """
 
@@ -125,6 +127,9 @@ class TwoServers(Engines):
         _, self.undisturbed = self.count(threading.Barrier(1))
 
     def test_the_replica_restarts_as_a_whole_and_leaves_nothing(self):
+        for server in self.agents.values():
+            variables = set((server.folder / "variables").read_text().split())
+            self.assertEqual(variables, {"GLOO_SOCKET_IFNAME=eth0", "NCCL_SOCKET_IFNAME=eth0"})
         for kill in KILLS:
             self.survive(*kill.split(":"))
 

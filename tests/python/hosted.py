@@ -41,6 +41,12 @@ def calls(name: str, arguments: Iterable[str]) -> list[bytes]:
     return [*pieces, event({}, "tool_calls", USAGE), b"data: [DONE]\n\n"]
 
 
+def completion(message: Json, finish: str = "stop") -> list[bytes]:
+    """An answer without a stream, with the fields of llama-server's."""
+    choice = {"finish_reason": finish, "index": 0, "message": {"role": "assistant", "content": None, **message}}
+    return [json.dumps({"choices": [choice], "object": "chat.completion", "usage": USAGE}).encode()]
+
+
 class Provider(Server):
     """Answers as DeepSeek would, unless `script` has a status with a message, or has or makes a stream's pieces."""
 

@@ -22,7 +22,7 @@ SEED = int(os.environ.get("IZAR_SEED", "1"))
 KINDS = "id-number bank-card mobile-number email-address"
 MOBILE, OTHER = "13812345678", "13987654321"
 LABEL = r"\[(?:id|mobile|email)[A-Z]{12}\]"
-PLACEHOLDER = r"(?:ID|MOBILE|EMAIL|TERM)\d+[a-z]{8}"
+PLACEHOLDER = r"(?:ID|MOBILE|EMAIL|TERM)\d+[AEIOU]*[a-z]{8}"
 PATHS = {
     "chat": "/v1/chat/completions",
     "documents": "/v1/chat/completions",
@@ -39,6 +39,18 @@ def tool(name="look", **schema):
 
 def repeats(body):
     return hosted.says(body["messages"][-1]["content"])
+
+
+def marked(text):
+    """What stands between « and ». A provider can copy it without knowing its form."""
+    return re.search("«(.*?)»", text)[1]
+
+
+def allows(field, text):
+    """Whether a grammar that is made from a field's schema lets a model write this string."""
+    if "anyOf" in field:
+        return any(allows(one, text) for one in field["anyOf"])
+    return field["type"] == "string" and bool(re.search(field.get("pattern", ""), text))
 
 
 def hides_name(check):
@@ -139,8 +151,120 @@ class Gate(routes.Hosting):
         self.set_list("\n".join([f"[personal] pseudonymize {KINDS}", *NAMES]))
         for dialect, values, answer in self.planted(draw, 6):
             places = {"signed": "T", "generate": "RT", "documents": "RT"}.get(dialect, "RTC")
-            found = {place: set(listed.split("|")) for place, listed in re.findall("([RTC])<(.*?)>", answer)}
+            found = {place: set(listed.split("|")) for place, listed in re.findall("([RTC])<(.*?)>", readable(answer))}
             self.assertEqual(found, dict.fromkeys(places, values))
+
+    def test_no_value_leaves_in_a_later_turn_and_each_comes_back_in_its_spelling_and_type(self):
+        draw = random.Random(SEED)
+        number = identity("11010119900307123")
+        # Spellings of one value. The list finds the first by itself.
+        values = [
+            [MOBILE, "138 1234 5678", "13,812,345,678"],
+            [number, f"{number[:6]}-{number[6:14]}-{number[14:]}"],
+            ["4111111111111111", "4111 1111 1111 1111"],
+            ["bob+vip@example.com", "bob%2Bvip%40example.com"],
+            ["Ann Lee", "ANN LEE", "ann_lee"],
+            ["王芳", "王\u3000芳"],
+        ]
+        forms = ["Saved as KYC20270104{}.pdf", "{} CNY", "1.{}", "the {}s", "?to={}&n=1"]
+        fields = {"file": {"type": "string"}, "amount": {"type": "integer"}}
+
+        def letters(text):
+            return re.sub(r"[\W_]", "", text).lower()
+
+        def copies(body):
+            seen = marked(body["messages"][-1]["content"])
+            field = body["tools"][0]["function"]["parameters"]["properties"]["value"]
+            arguments = {"file": form.format(seen), "amount": "70", "value": seen if allows(field, seen) else 1}
+            yield from (hosted.event({"content": one}) for one in form.format(seen))
+            yield from hosted.calls("look", json.dumps(arguments))
+
+        self.provider.script = copies
+        self.set_list(f"[personal] pseudonymize {KINDS}\nAnn Lee\n王芳")
+        for conversation in range(8):
+            history, previous = [], None
+            for turn in range(4):
+                print("seed", SEED, "conversation", conversation, "turn", turn)
+                spellings, form = draw.choice(values), draw.choice(forms)
+                plain, written = spellings[0], draw.choice(spellings)
+                types = [({"type": "string"}, written)]
+                if plain.isdigit():
+                    types += [({"type": "integer"}, int(plain)), ({"type": "string", "pattern": "^[0-9]+$"}, plain)]
+                field, typed = draw.choice(types)
+                look = tool(properties=fields | {"value": field})["function"] | {"strict": draw.random() < 0.5}
+
+                history += said(f"Is {plain} the same as «{written}»?")
+                asked = {"input": history, "previous_response_id": previous, "tools": [{"type": "function", **look}]}
+                response = self.post(PATHS["responses"], {"model": "far", **asked}).json()
+                message, call = response["output"]
+                text = message["content"][0]["text"]
+                self.assertEqual(text, form.format(written))
+                self.assertEqual(json.loads(call["arguments"]), {"file": text, "amount": 70, "value": typed})
+                sent = letters(readable(self.sent()))
+                self.assertEqual([one[0] for one in values if letters(one[0]) in sent], [], self.sent())
+
+                result = {"type": "function_call_output", "call_id": call["call_id"], "output": call["arguments"]}
+                if conversation % 2:
+                    history, previous = [result], response["id"]
+                else:
+                    history += [message, call, result]
+
+    def test_a_typed_value_comes_back_right_or_as_its_label_or_the_request_fails(self):
+        def ask(value, change=str, **fields):
+            def reply(body):
+                text = json.dumps({"who": change(marked(body["messages"][-1]["content"]))})
+                return hosted.calls("look", text) if "tools" in body else hosted.says(text)
+
+            self.provider.script = reply
+            return self.ask("far", f"Call «{value}»", **fields)
+
+        schema = {"type": "object", "properties": {"who": {"type": "integer"}}}
+        form = {"response_format": {"type": "json_schema", "json_schema": {"name": "n", "schema": schema}}}
+        self.set_list(f"[personal] pseudonymize {KINDS}")
+        pieces = routes.events(ask("138 1234 5678", stream=True, **form))
+        self.assertEqual(json.loads("".join(strings(pieces))), {"who": int(MOBILE)})
+        self.assertIn("placeholder", self.sent()["messages"][0]["content"])
+        for fields in (form, {"tools": [tool(**schema)]}):
+            self.assert_refused(ask("li@qq.com", **fields), 503, "does not conform")
+            self.assert_refused(ask(MOBILE, lambda seen: seen[:-3] + seen[-2:], **fields), 503, "miscopied")
+        ask("nobody", tools=[tool(**schema)])
+        self.assertEqual((self.sent()["messages"], self.sent()["tools"]), (said("Call «nobody»"), [tool(**schema)]))
+
+        self.set_list(f"[personal] mask {KINDS}")
+        self.assertRegex(json.loads(ask(MOBILE, **form).json()["choices"][0]["message"]["content"])["who"], LABEL)
+
+    def test_a_value_is_checked_with_the_whole_answer_against_the_schema_of_the_client(self):
+        def ask(fields, answer, text=f"Call «{MOBILE}»"):
+            def reply(body):
+                seen = marked(body["messages"][-1]["content"])
+                return hosted.calls("look", [json.dumps(answer).replace("PH", seen)])
+
+            self.provider.script = reply
+            return self.ask("far", text, tools=[tool(properties=fields)])
+
+        def arguments(answer):
+            return json.loads(answer.json()["choices"][0]["message"]["tool_calls"][0]["function"]["arguments"])
+
+        self.set_list(f"[personal] pseudonymize {KINDS}\nAnn Lee")
+        kinds = {"mail": "string", "sms": "integer"}
+        union = [{"properties": {"kind": {"const": kind}, "to": {"type": to}}} for kind, to in kinds.items()]
+        for kind, to in (("sms", int(MOBILE)), ("mail", MOBILE)):
+            answer = ask({"a": {"anyOf": union}}, {"a": {"to": "PH", "kind": kind}})
+            self.assertEqual(arguments(answer)["a"]["to"], to)
+        for kind, text, value in (
+            ("number", "tel 15000000000 amount «150,000,000.00» CNY", 150_000_000),
+            ("string", "Ann Lee signed. Witness: «Ann\nLee»", "Ann\nLee"),
+        ):
+            answer = ask({"a": {"type": kind}, "n": {"type": "integer"}}, {"a": "PH"}, text)
+            self.assertEqual(arguments(answer), {"a": value})
+        for field, value in (({"type": "integer", "minimum": 1}, "0"), ({"maxLength": 20}, "x" * 260 + " PH")):
+            self.assert_refused(ask({"a": field}, {"a": value}), 503, "does not conform")
+
+    def test_a_found_name_breaks_no_keyword_of_a_schema(self):
+        self.set_list("[people] mask\nMax")
+        offered = tool(properties={"age": {"type": "integer", "maximum": 120}})
+        self.answerer("far", "Max met the Maxes.", tools=[offered])
+        self.assertEqual((self.sent()["messages"], self.sent()["tools"]), (said("*** met the ***es."), [offered]))
 
     def test_no_planted_value_passes_masks_or_a_guard(self):
         def hides_names(check):
@@ -165,7 +289,8 @@ class Gate(routes.Hosting):
         answer = self.post(PATHS["documents"], {"model": "far", **planter.office()})
         sent = readable(self.sent())
         self.assertEqual([value for value in planter.values if value in sent], [], sent)
-        self.assertEqual(set(answer.json()["choices"][0]["message"]["content"].split("|")), planter.values)
+        listed = answer.json()["choices"][0]["message"]["content"].split("|")
+        self.assertEqual({readable(one)[1:-1] for one in listed}, planter.values)
 
     def test_each_of_twelve_patients_is_found_by_a_masked_number(self):
         numbers = [identity(f"110101199003{day:02}{day * 77:03}") for day in range(1, 13)]
@@ -247,8 +372,8 @@ class Gate(routes.Hosting):
         [call] = answer.json()["choices"][0]["message"]["tool_calls"]
         self.assertEqual(call["function"], {"name": "ask_zelda", "arguments": json.dumps({"Zelda": MOBILE})})
         self.assertNotRegex(readable(self.sent()), "elda|5678|4321")
-        for values in ([int(MOBILE)], [MOBILE, "138 1234 5678"]):
-            self.assert_refused(self.ask("far", tools=[tool(enum=values)]), 400, "word list masks")
+        for values in ([int(MOBILE)], ["138 1234\n5678"]):
+            self.assert_refused(self.ask("far", tools=[tool(enum=values)]), 400, "word list hides")
 
     def test_the_guard_reads_no_masked_value_even_where_the_model_does(self):
         def ask(name):
@@ -293,6 +418,55 @@ class Gate(routes.Hosting):
         self.assertIn("close at five", readable(self.provider.requests))
         self.assertNotRegex(readable(self.provider.requests), "stock tip|at nine")
 
+    def test_an_earlier_text_loses_only_the_paragraphs_that_are_stopped(self):
+        contract = f"Call {MOBILE}.\n\nProject\nNightingale ends.\n\n%{'25' * 12}41\n\nThe fee is five percent."
+        file = {"filename": "contract.txt", "file_data": base64.b64encode(contract.encode()).decode()}
+        source = {"type": "text", "media_type": "text/plain", "data": contract}
+        question = said("What is the fee?")
+        attached = said([{"type": "input_file", **file}])
+        stored = self.api.conversations.create(items=attached).id
+        self.set_list(f"[projects] block\nnightingale\n[personal] pseudonymize {KINDS}")
+
+        def check(path, field, **body):
+            answer = self.post(path, {"model": "far", **body})
+            self.assertIn(f"{field}=content_filter", answer.headers["x-izar-omitted"])
+            sent = "\n".join(message["content"] for message in self.sent()["messages"])
+            self.assertRegex(sent, r"Call \S+\s+\[paragraph withheld\]\s+The fee is five percent")
+            self.assertNotRegex(sent, f"Nightingale|{MOBILE}")
+            return answer
+
+        answer = check(PATHS["chat"], "messages", messages=said([{"type": "file", "file": file}]) + question)
+        self.assertIn(("personal", 1), self.hits(answer))
+        document = said([{"type": "document", "source": source}])
+        check(PATHS["anthropic"], "messages", messages=document + question, max_tokens=9)
+        check(PATHS["ollama"], "messages", messages=said(contract) + question, stream=False)
+        first = check(PATHS["responses"], "input", input=attached + question).json()["id"]
+        check(PATHS["responses"], "stored_turns", input=question, conversation=stored)
+
+        self.post(PATHS["responses"], {"model": "far", "input": "And?", "previous_response_id": first})
+        self.assertIn("five percent", readable(self.sent()))
+        answer = self.ask("echo", messages=said(f"Call {MOBILE}.\nNightingale.\nNightingale.") + question)
+        self.assertEqual(self.hits(answer), [("projects", 1)])
+
+    def test_a_value_of_a_withheld_paragraph_is_hidden_in_the_rest(self):
+        self.set_list(f"[projects] block\nnightingale\n[personal] pseudonymize {KINDS}")
+        self.answerer("far", messages=said(f"Nightingale has {MOBILE}.\nFine.") + said(f"Open KYC2027{MOBILE}.pdf"))
+        self.assertRegex(self.sent()["messages"][-1]["content"], f"KYC2027{PLACEHOLDER}.pdf")
+
+    def test_a_blocked_term_of_an_earlier_message_breaks_no_field_that_begins_with_it(self):
+        self.set_list("[projects] block\nnight")
+        offered = tool(properties={"nightly_rate": {"type": "integer"}})
+        self.answerer("far", messages=said("Project Night.") + said("And?"), tools=[offered])
+        self.assertEqual(self.sent()["tools"], [offered])
+
+    def test_a_masked_name_in_an_earlier_call_stops_no_request(self):
+        self.set_list("[names] mask\nzelda")
+        call = {"id": "c", "type": "function", "function": {"name": "ask_zelda", "arguments": "{}"}}
+        history = [{"role": "assistant", "tool_calls": [call]}, {"role": "tool", "tool_call_id": "c", "content": "No."}]
+        answer = self.ask("far", messages=[*said("Ask her."), *history, *said("And?")])
+        self.assertEqual(answer.headers["x-izar-omitted"], "messages=content_filter")
+        self.assertNotIn("zelda", readable(self.sent()))
+
     def test_a_guard_judges_the_stored_turns_that_a_local_model_reads(self):
         self.serve("echo", "short", "--max-context 256")
         create, asked = self.api.responses.create, {"model": "short", "max_output_tokens": 1}
@@ -320,6 +494,9 @@ class Gate(routes.Hosting):
             for model in ("echo", "far"):
                 self.assert_refused(self.ask(model, deep), 400, "layers of escapes")
             self.assertEqual(self.sent(), expected)
+            for model in ("echo", "far"):
+                answer = self.ask(model, messages=[*said(deep), *said("And?")])
+                self.assertEqual(answer.headers["x-izar-omitted"], "messages=content_filter")
 
     def test_commands_and_the_doctor_say_when_text_leaves_unmasked(self):
         def warns(words):

@@ -45,7 +45,9 @@ def text(chunks, index=0):
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         check = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.server.checks.append(check)
+        # A guard that has failed, perhaps in an earlier test, is probed until it answers.
+        if check["texts"] != ["ping"]:
+            self.server.checks.append(check)
         is_right = (self.path, self.headers["x-api-key"]) == ("/beta/litellm_basic_guardrail_api", "own-secret")
         reply = self.server.judge(check) if is_right else 401
         body = reply if isinstance(reply, bytes) else json.dumps(reply).encode()
@@ -365,7 +367,7 @@ class Contract(Guarded):
         release, waiting = threading.Event(), []
 
         def stalls(check):
-            if (check["input_type"], check["request_data"]["user_api_key_team_id"]) == ("response", self.project):
+            if check["input_type"] == "response" and check["request_data"]["user_api_key_team_id"] == self.project:
                 waiting.append(check)
                 release.wait()
             return PASS

@@ -167,6 +167,22 @@ class Numbers(Cluster):
             expected,
         )
 
+    def test_a_typed_field_may_get_a_label_and_a_number_keeps_its_type(self):
+        vocabulary = json.loads((ROOT / "tests/golden/llama/tokenizer.json").read_text())["model"]["vocab"]
+
+        def answer(field, *favourites):
+            """The model writes the first of its favourite characters that the grammar allows."""
+            schema = {"type": "object", "properties": {"a": field}, "required": ["a"], "additionalProperties": False}
+            form = {"type": "json_schema", "json_schema": {"name": "s", "schema": schema}}
+            bias = {vocabulary[one]: 100 - 30 * rank for rank, one in enumerate(favourites)}
+            asked = {"model": "tiny", "max_tokens": 300, "temperature": 0, "logit_bias": bias, "response_format": form}
+            return json.loads(self.chat(f"Call {MOBILE}", **asked).choices[0].message.content)["a"]
+
+        self.set_list("[personal] mask input mobile-number\n")
+        for field in ({"type": "integer"}, {"type": "string", "pattern": "^1[0-9]{10}$"}):
+            self.assertRegex(answer(field, '"', "[", "}"), r"^\[[a-z]+[A-Z]{12}\]$")
+        self.assertEqual(answer({"type": "integer"}, '"', "7", "}"), 7)
+
     def upload(self, question, answer):
         lines = [
             {"text": "Ward 7"},

@@ -78,12 +78,16 @@ class Providers(Configured):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        cls.provider, cls.next, cls.probed = (cls.enterClassContext(hosted.Provider()) for _ in range(3))
+        cls.provider, cls.next, cls.probed, cls.overdue = (cls.enterClassContext(hosted.Provider()) for _ in range(4))
+        # Its ten refused probes pass while other tests run.
+        cls.overdue.script = (429, error("PostpaidBillOverdue"))
         own = {
             "far": {"images": True, "context": 2000},
             "next": {"url": f"http://127.0.0.1:{cls.next.port}"},
             "probed": {"url": f"http://127.0.0.1:{cls.probed.port}", "probe_interval_s": 1},
+            "overdue": {"url": f"http://127.0.0.1:{cls.overdue.port}", "probe_interval_s": 1},
             "hasty": {"silence_ms": 300},
+            "whole": {"flavor": "vllm", "stream": False},
             "keyless": {"secret_file": f"{cls.folder}/wrong.secret"},
             "retired": {"models": ["deepseek-chat"]},
             "plain": {"url": f"http://127.0.0.2:{cls.provider.port}", "allow_http": True},
@@ -126,11 +130,100 @@ class Providers(Configured):
         self.assertEqual(
             {json.dumps(body["messages"]) for _, body in self.probed.requests}, {json.dumps(said("Say OK."))}
         )
-        found = ("fails its probe", "provider far is not probed", "provider plain has allow_http")
+        found = (f"{name} fails its probe", "provider far is not probed", "provider plain has allow_http")
         until(lambda: all(map(" ".join(self.run_izar("doctor").stdout.split()).__contains__, found)))
         self.probed.script = None
         until(lambda: self.answerer("watched") == name)
         self.assertEqual(self.provider.connections, 0)
+
+    def test_ten_refused_probes_are_a_failure_until_anything_is_answered(self):
+        name = "overdue/deepseek-flash"
+        self.permit("overdue")
+        self.izar(f"routes set unpaid {name} --fallback echo")
+        until(lambda: "has refused its last 10 probes" in " ".join(self.run_izar("doctor").stdout.split()))
+        self.assertIs(self.traffic("unpaid")[name]["ready"], False)
+        self.assertEqual(self.answerer("unpaid"), "echo")
+        # Only its probes are refused now. As a route's last model, it is still asked, and an answer counts.
+        self.overdue.script = lambda body: (429, "no") if body["messages"] == said("Say OK.") else hosted.says("Fine.")
+        until(lambda: self.answerer("overdue") == name and self.traffic("unpaid")[name]["ready"])
+
+    def test_an_existing_server_gets_a_salt_for_each_tenant_and_its_cache_hits_are_hidden(self):
+        def salt(key=None):
+            usage = self.ask("vllm", key=key).json()["usage"]
+            self.assertEqual((usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"]), (11, 0))
+            # vLLM takes up to 128 characters, without @, / or a backslash.
+            self.assertRegex(self.sent()["cache_salt"], "^[0-9a-f]{64}$")
+            return self.sent()["cache_salt"]
+
+        self.provider.script = hosted.says("Fine.")
+        self.permit("vllm")
+        self.izar("tenants set neighbour")
+        self.izar("projects set next-door --tenant neighbour")
+        self.izar("providers allow vllm next-door")
+        self.assertEqual(salt(), salt())
+        self.assertNotEqual(salt(), salt(self.izar("keys create --project next-door")))
+        self.assertEqual(self.ask("far").json()["usage"]["prompt_tokens_details"]["cached_tokens"], 3)
+        self.assertNotIn("cache_salt", self.sent())
+
+    def test_empty_arguments_fail_if_the_tool_requires_a_field(self):
+        needy = {"type": "function", "function": {"name": "weather", "parameters": NEEDS_CITY}}
+        for arguments in ("", "{}"):
+            self.provider.script = hosted.calls("weather", arguments)
+            for stream in (False, True):
+                self.assertRegex(self.ask("far", tools=[needy], stream=stream).text, "empty arguments.*stream = false")
+            [call] = self.ask("far", tools=[TOOL]).json()["choices"][0]["message"]["tool_calls"]
+            self.assertEqual(call["function"]["arguments"], "{}")
+
+    def test_a_setting_asks_a_provider_without_streaming(self):
+        self.permit("whole")
+        functions = [{"name": "weather", "arguments": json.dumps({"city": city})} for city in ("Oslo", "Rome")]
+        made = [{"type": "function", "function": function} for function in functions]
+        self.provider.script = hosted.completion({"tool_calls": made}, "tool_calls")
+        answer = self.ask("whole", tools=[TOOL]).json()
+        self.assertEqual([call["function"] for call in answer["choices"][0]["message"]["tool_calls"]], functions)
+        self.assertEqual(answer["usage"]["completion_tokens"], 7)
+
+        self.provider.script = hosted.completion({"content": "<think>Hm.</think>Fine."})
+        deltas = [choice["delta"] for event in events(self.ask("whole", stream=True)) for choice in event["choices"]]
+        self.assertEqual("".join(delta.get("content") or "" for delta in deltas), "Fine.")
+        # vLLM refuses `stream_options` without a stream.
+        self.assertEqual((self.sent()["stream"], "stream_options" in self.sent()), (False, False))
+        self.provider.script = [b"<html>"]
+        self.assert_refused(self.ask("whole"), 503, "other than a chat completion")
+
+        empty = [{"type": "function", "function": {"name": "weather", "arguments": "{}"}}]
+        self.provider.script = hosted.completion({"tool_calls": empty}, "tool_calls")
+        needy = {"type": "function", "function": {"name": "weather", "parameters": NEEDS_CITY}}
+        answer = self.ask("whole", tools=[needy])
+        self.assert_refused(answer, 503, "empty arguments")
+        self.assertNotIn("stream = false", answer.text)
+
+    def test_a_prompt_that_the_provider_has_cut_is_named(self):
+        # About 9,000 tokens.
+        text, entry = "word " * 6000, "prompt=truncated_by_provider"
+        self.provider.script = hosted.says("No.", {"prompt_tokens": 6000, "completion_tokens": 2})
+        self.assertIsNone(self.changes("far", text))
+        self.provider.script = hosted.says("No.", {"prompt_tokens": 2048, "completion_tokens": 2})
+        for stream, header in ((False, entry), (True, None)):
+            answer = self.ask("far", text, stream=stream)
+            self.assertEqual((answer.status_code, answer.headers.get("x-izar-omitted")), (200, header))
+            request = answer.headers["x-request-id"]
+            line = f"audit search --request {request} --event prompt_truncated"
+            [found] = until(lambda line=line: self.izar(line)["records"])
+            noted = found["record"]["what"]
+            self.assertEqual((noted["estimated_tokens"], noted["reported_tokens"]), (9000, 2048))
+            until(lambda request=request: entry in self.run_izar(f"explain {request}").stdout)
+
+    def test_thinking_in_the_text_arrives_as_reasoning_with_its_values_restored_and_filtered(self):
+        self.permit("vllm")
+        self.set_list("[personal] pseudonymize mobile-number\n[secret] mask\nnightingale")
+        self.provider.script = lambda body: hosted.says(
+            f"<think>\n{body['messages'][-1]['content']} nightingale\n</think>\n\nDone."
+        )
+        message = self.ask("vllm", "Call 13812345678 for").json()["choices"][0]["message"]
+        self.assertEqual(message["content"], "Done.")
+        self.assertRegex(message["reasoning_content"], r"^Call 13812345678 for \*+$")
+        self.assertNotIn("13812345678", json.dumps(self.sent()))
 
     def test_deepseek_takes_ordinary_requests_and_each_change_is_named(self):
         call = {"id": "a", "type": "function", "function": {"name": "weather", "arguments": "{}"}}
@@ -383,7 +476,7 @@ class Batches(Configured):
         self.assertGreaterEqual(min(later - earlier for earlier, later in itertools.pairwise(arrived["far"])), 3)
 
 
-@unittest.skipUnless(shutil.which("tinyproxy") and shutil.which("node"), "tinyproxy or Node.js is not installed")
+@unittest.skipUnless(shutil.which("tinyproxy"), "tinyproxy is not installed")
 class Proxy(Configured):
     PASSWORD = "open-sesame"
     start_provider = test_admin.Oidc.start_provider

@@ -221,7 +221,7 @@ class Lasting(Ward):
 class Sites(TwoSites):
     def test_a_withdrawn_document_is_found_at_neither_site(self):
         a, b = self.openai(at=A, max_retries=5), self.openai(at=B, max_retries=5)
-        until(lambda: all(self.izar("level", at)["usable"] >= 4 for at in (A, B)))
+        until(lambda: all(self.izar("level", at)["usable"] >= 5 for at in (A, B)))
         store = a.vector_stores.create()
         file = add(a, store, ("wrong.md", b"dose"))
         key = self.change("keys create --operations search,documents")
@@ -243,3 +243,10 @@ class Sites(TwoSites):
             self.assertEqual(results(), [[], ["wrong.md"]])
         self.assertEqual(results(), [[], []])
         until(lambda: self.izar("sites compare")["differing"] == 0)
+
+        chatter = self.openai(self.change("keys create --operations chat"), B, max_retries=5)
+        a.vector_stores.delete(store.id)
+        until(lambda: store.id not in [one.id for one in b.vector_stores.list()])
+        until(lambda: self.izar("sites compare")["differing"] == 0)
+        items = [{"role": "user", "content": [{"type": "input_file", "file_id": file.id}]}]
+        self.assertRaisesRegex(openai.PermissionDeniedError, "`documents`", chatter.conversations.create, items=items)

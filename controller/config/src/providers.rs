@@ -36,6 +36,9 @@ pub struct Settings {
     /// How long it may send no part of an answer, from 100 to 1,800,000. Keep-alives do not count. Default 120,000.
     #[serde(default = "default::<120_000>")]
     pub silence_ms: u32,
+    /// Whether answers are asked for as streams. With false, each arrives whole, and must do so within `silence_ms`. Default: true.
+    #[serde(default = "default_stream")]
+    pub stream: bool,
     /// Whether its models read images. Default: false.
     #[serde(default)]
     pub images: bool,
@@ -71,6 +74,10 @@ pub enum ProviderFlavor {
 
 fn default<const N: u32>() -> u32 {
     N
+}
+
+fn default_stream() -> bool {
+    true
 }
 
 impl Settings {

@@ -28,7 +28,7 @@ pub struct SecretFiles {
     /// `master-key`.
     #[schemars(extend("format" = "path"))]
     pub master_key: PathBuf,
-    /// The new master key, while it is being replaced (docs/master-key.md). Accepted, but not used
+    /// The new master key, while it is being replaced (docs/encryption.md#master-key). Accepted, but not used
     /// for new data. Default: none.
     #[schemars(extend("format" = "path"))]
     pub next_master_key: Option<PathBuf>,

@@ -4,12 +4,14 @@
 //! stored turn's first number would then be mistaken for that of the next request. A label is one word
 //! without digits, so no term or number is found in it when it is checked again.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::PiiKind;
 
 /// 51 bits: two of a thousand numbers share a label once in eight billion times.
 const PII_MASK_LABEL_HASH_LETTERS: usize = 12;
+pub const CONSONANT_ALPHABET: &[u8] = b"BCDFGHJKLMNPQRSTVWXZ";
 
 type KeyedHashFn = dyn Fn(&[u8]) -> [u8; 16] + Send + Sync;
 
@@ -34,9 +36,32 @@ impl MaskLabeler {
     }
 }
 
+/// A regular expression that matches every label.
+pub fn label_pattern() -> String {
+    let nouns = PiiKind::ALL.map(PiiKind::short_name).join("|");
+    format!(r"\[({nouns})[A-Z]{{{PII_MASK_LABEL_HASH_LETTERS}}}\]")
+}
+
+/// Whether a text has a label. It may be from an earlier turn.
+pub fn contains_label(text: &str) -> bool {
+    label_spans(text).next().is_some()
+}
+
+pub fn label_spans(text: &str) -> impl Iterator<Item = Range<usize>> {
+    text.match_indices('[').filter_map(|(start, _)| {
+        let inside = &text[start + 1..];
+        let hash = PiiKind::ALL
+            .into_iter()
+            .find_map(|kind| inside.strip_prefix(kind.short_name()))?;
+        let (letters, after) = hash.split_at_checked(PII_MASK_LABEL_HASH_LETTERS)?;
+        let rest = after.strip_prefix(']')?;
+        let is_hash = letters.bytes().all(|byte| byte.is_ascii_uppercase());
+        is_hash.then_some(start..text.len() - rest.len())
+    })
+}
+
 /// Writes the low digits of a number as letters that spell no word.
 pub fn encode_as_consonants(mut number: u128, count: usize) -> String {
-    const CONSONANT_ALPHABET: &[u8] = b"BCDFGHJKLMNPQRSTVWXZ";
     let base = CONSONANT_ALPHABET.len() as u128;
     let letter = |_| {
         let digit = number % base;

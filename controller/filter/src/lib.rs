@@ -26,11 +26,14 @@ use serde::{Deserialize, Serialize};
 
 pub use decoded_copy::{apply_changes_to_original, decode};
 pub use escape::{EscapesTooDeep, MAX_ESCAPE_DEPTH, check_escape_depth};
-pub use labels::MaskLabeler;
+pub use labels::{MaskLabeler, contains_label, label_pattern};
 pub use list::{MAX_WORD_LIST_BYTES, WordList, WordListErrors};
 pub use numbers::{PiiKind, find_pii};
 pub use pseudonyms::{PseudonymRestorer, PseudonymTable};
-pub use text_filter::{RedactedText, TextFilter, complete_passage, trim_cut_end, trim_cut_start};
+pub use text_filter::{
+    FoundValueHider, FoundValues, RedactedText, TextFilter, complete_passage, trim_cut_end,
+    trim_cut_start,
+};
 
 /// What happens to a text that contains a term.
 #[derive(

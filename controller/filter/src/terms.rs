@@ -1,9 +1,10 @@
 //! The terms that apply to one direction: an Aho-Corasick automaton finds them, and a sorted list tells which prefixes
-//! can still become one.
+//! can still become one. Another automaton finds the numbers that a request is known to have.
 
+use std::ops::Range;
 use std::sync::OnceLock;
 
-use daachorse::CharwiseDoubleArrayAhoCorasick;
+use daachorse::{CharwiseDoubleArrayAhoCorasick, DoubleArrayAhoCorasick};
 
 use super::FilterVerdict;
 
@@ -30,6 +31,26 @@ pub struct TermMatcher {
     automaton: CharwiseDoubleArrayAhoCorasick<(u32, u32)>,
     /// The indices of the hidden terms in `sorted`, ordered by their last letters. Few lists ever need it.
     by_suffix: OnceLock<Vec<usize>>,
+}
+
+/// Finds known numbers and addresses among the letters of a text.
+pub struct NumberMatcher(DoubleArrayAhoCorasick<usize>);
+
+impl NumberMatcher {
+    /// Takes different patterns that are not empty, each with a value. Returns `None` if there are none.
+    pub fn new(patterns: Vec<(String, usize)>) -> Option<Self> {
+        patterns.first()?;
+        let invariant = "the patterns differ, and a request is far below the automaton's limits";
+        let automaton = DoubleArrayAhoCorasick::with_values(patterns).expect(invariant);
+        Some(Self(automaton))
+    }
+
+    /// Calls `on_match` with the range and the value of the longest pattern that ends at each letter.
+    pub fn search(&self, letters: &[u8], mut on_match: impl FnMut(Range<usize>, usize)) {
+        for matched in self.0.find_overlapping_no_suffix_iter(letters) {
+            on_match(matched.start()..matched.end(), matched.value());
+        }
+    }
 }
 
 impl WordListTerm {

@@ -2,6 +2,7 @@
 
 mod escapes;
 mod prompts;
+mod requests;
 
 use std::sync::Arc;
 

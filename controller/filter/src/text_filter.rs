@@ -10,6 +10,8 @@
 
 mod cuts;
 mod folded_text;
+mod found_values;
+mod locate;
 mod prompt;
 mod redaction;
 
@@ -23,6 +25,7 @@ use super::terms::{CategoryRule, TermMatcher};
 use super::{FilterDirection, FilterFindings, FilterVerdict, TextSyntax, WordList, escape};
 pub use cuts::{complete_passage, trim_cut_end, trim_cut_start};
 use folded_text::{EscapeDecodingMode, FoldedLetter, FoldedText};
+pub use found_values::{FoundValueHider, FoundValues};
 use prompt::covering_span;
 pub use redaction::RedactedText;
 
@@ -348,7 +351,12 @@ impl TextFilter {
             FilterVerdict::Block | FilterVerdict::Refuse
                 if self.mode != FilterPassPurpose::Locate =>
             {
-                findings.stopped_by = Some(category)
+                findings.stopped_by = Some(category);
+                self.collected.push(ConfirmedMatch {
+                    letters,
+                    verdict,
+                    pii,
+                });
             }
             FilterVerdict::Mask if self.mode == FilterPassPurpose::Stream => {
                 self.mask(&letters, pii.and_then(|pii| pii.json_literal))

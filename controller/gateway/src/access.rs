@@ -7,7 +7,7 @@ use izar_cluster::traces::TRACEPARENT_HEADER;
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_inference::error::Error;
-use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
+use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer, Vary};
 
 use crate::headers;
 use crate::middleware::REQUEST_ID_HEADER;
@@ -45,11 +45,10 @@ impl HttpAccessRules {
 
     /// The CORS layer of the admin API. It lets a console that another controller served switch to this one.
     pub fn admin_cors_layer(&self) -> CorsLayer {
-        CorsLayer::new()
+        base_cors_layer()
             .allow_origin(AllowOrigin::list(self.console_origins.clone()))
             .allow_methods([Method::GET, Method::POST, Method::PUT, Method::DELETE])
             .allow_headers([header::AUTHORIZATION, header::CONTENT_TYPE])
-            .max_age(PREFLIGHT_MAX_AGE)
     }
 
     /// The layer that allows browsers to call from other origins; `None` if no origin is allowed.
@@ -73,18 +72,14 @@ impl HttpAccessRules {
             .chain(headers::QUOTA_HEADERS.into_iter().flatten());
         let exposed_headers =
             exposed_headers.chain([REQUEST_ID_HEADER, TRACEPARENT_HEADER, header::RETRY_AFTER]);
-        let layer = CorsLayer::new().allow_origin(origins).allow_methods([
+        let layer = base_cors_layer().allow_origin(origins).allow_methods([
             Method::GET,
             Method::POST,
             Method::DELETE,
         ]);
         // The `openai` packages send a dozen headers about themselves, so all headers are allowed.
         let layer = layer.allow_headers(AllowHeaders::mirror_request());
-        Some(
-            layer
-                .expose_headers(exposed_headers.collect::<Vec<_>>())
-                .max_age(PREFLIGHT_MAX_AGE),
-        )
+        Some(layer.expose_headers(exposed_headers.collect::<Vec<_>>()))
     }
 
     /// Checks whether a request may read the metrics.
@@ -99,6 +94,14 @@ impl HttpAccessRules {
             _ => Err(Error::WrongMetricsToken),
         }
     }
+}
+
+/// The settings that both APIs share. `Vary` names the origin and both headers of a preflight request whatever the
+/// rules are, so that a cache in front of controllers with different rules keeps the origins apart.
+fn base_cors_layer() -> CorsLayer {
+    CorsLayer::new()
+        .vary(Vary::default())
+        .max_age(PREFLIGHT_MAX_AGE)
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ pub fn write_quotas(quotas: &QuotaAccounting, caller: &ApiCaller, headers: &mut 
 pub fn write_omitted(omissions: &OmittedRequestFields, headers: &mut HeaderMap) {
     let entries = omissions.entries();
     if !entries.is_empty()
-        && let Ok(value) = HeaderValue::try_from(entries.join(", "))
+        && let Ok(value) = HeaderValue::from_bytes(entries.join(", ").as_bytes())
     {
         headers.insert(HeaderName::from_static(OMITTED_REQUEST_PARTS_HEADER), value);
     }
@@ -129,5 +129,14 @@ mod tests {
             assert_eq!(bearer_token(&headers), expected, "{value}");
         }
         assert_eq!(bearer_token(&HeaderMap::new()), Err(Error::MissingApiKey));
+    }
+
+    #[test]
+    fn a_field_that_is_not_ascii_does_not_hide_the_omissions() {
+        let mut omissions = OmittedRequestFields::default();
+        omissions.add("参数", "unsupported");
+        let mut headers = HeaderMap::new();
+        write_omitted(&omissions, &mut headers);
+        assert_eq!(headers[OMITTED_REQUEST_PARTS_HEADER], "参数=unsupported");
     }
 }

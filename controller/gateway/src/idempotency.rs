@@ -56,7 +56,8 @@ mod tests {
         route: &str,
         body: &str,
     ) -> Result<Option<IdempotencyHashes>, Error> {
-        let headers = HeaderMap::from_iter([(IDEMPOTENCY_KEY_HEADER, key.parse().unwrap())]);
+        let value = key.as_bytes().try_into().unwrap();
+        let headers = HeaderMap::from_iter([(IDEMPOTENCY_KEY_HEADER, value)]);
         read_hashes(
             &headers,
             &HmacPepper::from_bytes([1; 32]),

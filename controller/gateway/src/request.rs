@@ -489,7 +489,7 @@ async fn respond_with_model(
     drop(intake_permit);
 
     let cacheable = admitted.delivery.cacheable.clone();
-    let omissions = admitted.delivery.omissions.clone();
+    let mut omissions = admitted.delivery.omissions.clone();
     let mut response = if admitted.delivery.stream {
         let event_writer = dialect.event_writer(&metadata);
         let body = gateway
@@ -505,6 +505,9 @@ async fn respond_with_model(
     } else {
         let answer = gateway.inference.answer(admitted).await?;
         let mut response = json_response(dialect.write_answer(&metadata, &answer));
+        if answer.is_prompt_truncated {
+            omissions.add_provider_truncation();
+        }
         if answer.usage.is_estimate {
             response.headers_mut().insert(
                 USAGE_ESTIMATED_HEADER,

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 use crate::HostedModel;
 use crate::estimate::TokenEstimate;
 use crate::flavor::ReasoningHistoryPolicy;
+use crate::losses::LossDetector;
 
 /// The fields that a refusal may be about, the more telling ones first.
 pub(crate) const REFUSABLE_REQUEST_FIELDS: &[&str] = &[
@@ -30,6 +31,7 @@ pub(crate) const REFUSABLE_REQUEST_FIELDS: &[&str] = &[
     "repetition_penalty",
     "parallel_tool_calls",
     "stream_options",
+    "cache_salt",
     "enable_thinking",
     "frequency_penalty",
     "presence_penalty",
@@ -56,6 +58,8 @@ pub struct HostedChatRequest<'a> {
     pub frequency_penalty: Option<f32>,
     pub presence_penalty: Option<f32>,
     pub seed: Option<u64>,
+    /// The tenant's secret for this provider. It is sent only where tenants would share a prefix cache.
+    pub cache_salt: &'a str,
     pub thinking: ThinkingOptions,
 }
 
@@ -78,6 +82,7 @@ pub struct ProviderRequestBody {
     /// The most tokens that the prompt can have: one for each byte of text, and a fixed number for each image.
     pub reserved_tokens: u32,
     pub prompt_estimate: TokenEstimate,
+    pub loss_detector: LossDetector,
     pub adaptations: FieldAdaptations,
 }
 
@@ -108,8 +113,10 @@ impl ProviderRequestBody {
         adapt::join_tool_calls(&mut messages, &mut adaptations);
         let mut body = json!({
             "model": model.provider_model_id,
-            "stream": true,
-            "stream_options": {"include_usage": true},
+            "stream": model.settings.stream,
+            // Servers refuse it without a stream.
+            "stream_options": model.settings.stream.then(|| json!({"include_usage": true})),
+            "cache_salt": rules.shares_prefix_cache.then_some(chat.cache_salt),
             "temperature": chat.temperature.and_then(widen_as_decimal),
             "top_p": chat.top_p.and_then(widen_as_decimal),
             "frequency_penalty": chat.frequency_penalty.and_then(widen_as_decimal),
@@ -158,6 +165,7 @@ impl ProviderRequestBody {
             json,
             max_tokens_field: rules.max_tokens_field,
             prompt_estimate,
+            loss_detector: LossDetector::new(conversation),
             adaptations,
         })
     }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::estimate::TokenEstimate;
 use crate::events::{self, AnswerUpdate, ChatStreamParser};
 use crate::refusal::ProviderErrorResponse;
+use crate::thinking::ThinkingSeparator;
 use crate::{Error, HostedModel};
 
 /// How much of a refusal is searched for its cause, and how long that may take to arrive.
@@ -28,6 +29,7 @@ pub struct ProviderCall<'a> {
     pending_response: BoxFuture<'a, Result<Response<Incoming>, izar_http::Error>>,
     response: Option<Response<Incoming>>,
     parser: ChatStreamParser,
+    thinking: ThinkingSeparator,
     /// When the provider has been silent for too long.
     idle_deadline: Instant,
 }
@@ -40,7 +42,12 @@ impl<'a> ProviderCall<'a> {
             pending_response: Box::pin(model.client.send(build_request(model, body.clone()))),
             body,
             response: None,
-            parser: ChatStreamParser::default(),
+            parser: if model.settings.stream {
+                ChatStreamParser::default()
+            } else {
+                ChatStreamParser::for_whole_answer()
+            },
+            thinking: ThinkingSeparator::default(),
             idle_deadline: next_idle_deadline(model),
         }
     }
@@ -80,8 +87,10 @@ impl<'a> ProviderCall<'a> {
         }
         loop {
             match parser.next_update() {
-                Ok(Some(update)) => {
+                Ok(Some(mut update)) => {
                     self.idle_deadline = next_idle_deadline(self.model);
+                    self.model.health().record_answer();
+                    self.thinking.separate(&mut update);
                     return Ok(update);
                 }
                 Ok(None) => {}
@@ -110,7 +119,17 @@ impl<'a> ProviderCall<'a> {
 
     /// See [`ChatStreamParser::usage`].
     pub fn usage(&self, prompt: TokenEstimate) -> (TokenUsage, u32) {
-        self.parser.usage(prompt)
+        let (mut usage, estimated_tokens) = self.parser.usage(prompt);
+        // The count could tell a tenant what another one has asked.
+        if self.model.rules.shares_prefix_cache {
+            usage.cached_tokens = 0;
+        }
+        (usage, estimated_tokens)
+    }
+
+    /// What the provider itself has counted. It is not for clients. A zero means that it has not said.
+    pub fn reported_usage(&self) -> TokenUsage {
+        self.parser.reported_usage
     }
 
     /// Describes an error, with the provider's code and request id. The description has no text of the request.
@@ -129,8 +148,14 @@ impl<'a> ProviderCall<'a> {
             .response
             .as_ref()
             .map_or(&no_headers, Response::headers);
+        let advice = match error {
+            Error::Stream(crate::events::Error::EmptyArguments) if self.model.settings.stream => {
+                "; if only its streams lose arguments, an operator must set stream = false"
+            }
+            _ => "",
+        };
         format!(
-            "{error}{}",
+            "{error}{advice}{}",
             parse_refusal(&self.parser).support_reference(headers, &private_texts)
         )
     }
@@ -147,10 +172,15 @@ fn parse_refusal(parser: &ChatStreamParser) -> ProviderErrorResponse {
 }
 
 fn build_request(model: &HostedModel, body: Bytes) -> Request<izar_http::RequestBody> {
+    let media_type = if model.settings.stream {
+        "text/event-stream"
+    } else {
+        "application/json"
+    };
     let mut request = Request::post(&model.uri)
         .header(USER_AGENT, "izar")
         .header(CONTENT_TYPE, "application/json")
-        .header(ACCEPT, "text/event-stream");
+        .header(ACCEPT, media_type);
     if let Some(value) = &model.authorization {
         request = request.header(model.rules.key_header, value);
     }

@@ -2,6 +2,8 @@
 //!
 //! Providers split and interleave tool calls in different ways, so calls are collected, and passed on whole at
 //! the end. An answer is complete only if the provider has said why it ended.
+//!
+//! The answer of a provider that is asked without streaming counts as a stream of one event.
 
 use std::mem::take;
 
@@ -9,7 +11,7 @@ use izar_common::chat::TokenUsage;
 use izar_text::answer_parser::AnswerPartKind;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::estimate::TokenEstimate;
 
@@ -47,18 +49,24 @@ pub enum Error {
     Truncated,
     #[error("sent something other than a chat's stream of events")]
     Unreadable,
+    #[error("sent something other than a chat completion")]
+    NoCompletion,
     #[error("ended its stream with an error")]
     ProviderFailed,
     #[error("broke the answer off, because it is overloaded")]
     Overloaded,
     #[error("sent a tool call without a name, or whose arguments are no JSON object")]
     MalformedToolCall,
+    #[error("called a tool with empty arguments, which does not conform to the tool's schema")]
+    EmptyArguments,
     #[error("called a tool that the request does not offer")]
     UnknownTool,
     #[error("did not call the tool that `tool_choice` demands")]
     MissingToolCall,
     #[error("sent an answer that does not conform to its schema")]
     SchemaViolation,
+    #[error("miscopied a placeholder, so its value cannot be put back")]
+    DamagedPlaceholder,
     #[error("sent a much longer answer than was asked for")]
     TooLarge,
 }
@@ -66,6 +74,8 @@ pub enum Error {
 /// Takes the bytes of a stream in any pieces, and returns updates.
 #[derive(Default)]
 pub struct ChatStreamParser {
+    /// The bytes are one chat completion, and not events.
+    is_whole_answer: bool,
     buffer: Vec<u8>,
     /// Where the next line begins, and how far the buffer has been searched for its end.
     line_start: usize,
@@ -74,7 +84,7 @@ pub struct ChatStreamParser {
     calls: Vec<PartialToolCall>,
     finish_reason: Option<ProviderFinishReason>,
     /// What the provider has counted so far. A zero means that it has not said.
-    reported_usage: TokenUsage,
+    pub reported_usage: TokenUsage,
     /// The tokens of the answer that have arrived since the last usage report.
     unreported_tokens: TokenEstimate,
     /// The event behind [`Error::ProviderFailed`]. It can quote the prompt.
@@ -130,6 +140,14 @@ struct FunctionCallDelta {
 }
 
 impl ChatStreamParser {
+    /// A parser for an answer that was asked for without streaming. It returns one update, after [`Self::close`].
+    pub fn for_whole_answer() -> Self {
+        Self {
+            is_whole_answer: true,
+            ..Self::default()
+        }
+    }
+
     pub fn push(&mut self, bytes: &[u8]) {
         self.searched_bytes -= self.line_start;
         self.buffer.drain(..take(&mut self.line_start));
@@ -160,6 +178,12 @@ impl ChatStreamParser {
 
     /// Returns the next update, or `None` if that needs more bytes.
     pub fn next_update(&mut self) -> Result<Option<AnswerUpdate>, Error> {
+        if self.is_whole_answer {
+            if self.buffer.len() > MAX_SSE_LINE_BYTES {
+                return Err(Error::TooLarge);
+            }
+            return self.is_closed.then(|| self.parse_completion()).transpose();
+        }
         while let Some(line) = self.next_line()? {
             if let Some(error) = line.strip_prefix(b"error:") {
                 self.error_body = error.to_vec();
@@ -199,6 +223,40 @@ impl ChatStreamParser {
         self.line_start = self.searched_bytes;
         let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
         Ok(Some(line.trim_ascii().to_vec()))
+    }
+
+    fn parse_completion(&mut self) -> Result<AnswerUpdate, Error> {
+        let body = take(&mut self.buffer);
+        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+        let mut completion: Value = match serde_json::from_slice(body) {
+            Ok(completion) => completion,
+            Err(error) if error.is_eof() => return Err(Error::Truncated),
+            Err(_) => return Err(Error::NoCompletion),
+        };
+        if let Some(Value::Object(choice)) = completion.pointer_mut("/choices/0")
+            && let Some(Value::Object(mut message)) = choice.remove("message")
+        {
+            // Only their places tell these calls apart.
+            if let Some(Value::Array(calls)) = message.get_mut("tool_calls") {
+                let calls = calls.iter_mut().filter_map(Value::as_object_mut);
+                for (index, call) in calls.enumerate() {
+                    call.insert("index".to_owned(), json!(index));
+                }
+            }
+            choice.insert("delta".to_owned(), Value::Object(message));
+            // The JSON is complete, so the answer is too, even if it names no reason.
+            self.finish_reason = Some(ProviderFinishReason::Stop);
+        }
+
+        let mut update = match self.parse_event(completion.to_string().as_bytes()) {
+            Err(Error::Unreadable) => return Err(Error::NoCompletion),
+            Ok(_) if !self.has_ended() => return Err(Error::NoCompletion),
+            update => update?,
+        };
+        let end = self.finish()?;
+        update.pieces.extend(end.pieces);
+        update.finish_reason = end.finish_reason;
+        Ok(update)
     }
 
     fn parse_event(&mut self, json: &[u8]) -> Result<AnswerUpdate, Error> {
@@ -351,7 +409,8 @@ impl ChatStreamParser {
         let end = self.finish_reason.ok_or(Error::Truncated)?;
         let mut pieces = Vec::new();
         for (index, call) in (0..).zip(take(&mut self.calls)) {
-            let has_no_arguments = call.arguments.is_empty() && end == ProviderFinishReason::Stop;
+            let has_no_arguments =
+                call.arguments.trim().is_empty() && end == ProviderFinishReason::Stop;
             let arguments = if has_no_arguments {
                 "{}".into()
             } else {
@@ -383,12 +442,22 @@ fn non_empty(text: Option<String>) -> Option<String> {
 mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
-    use serde_json::json;
 
     use super::*;
 
     fn read(stream: &[u8], step: usize) -> Result<Vec<(AnswerPartKind, String)>, Error> {
-        let mut parser = ChatStreamParser::default();
+        read_with(ChatStreamParser::default(), stream, step)
+    }
+
+    fn read_whole(body: &[u8], step: usize) -> Result<Vec<(AnswerPartKind, String)>, Error> {
+        read_with(ChatStreamParser::for_whole_answer(), body, step)
+    }
+
+    fn read_with(
+        mut parser: ChatStreamParser,
+        stream: &[u8],
+        step: usize,
+    ) -> Result<Vec<(AnswerPartKind, String)>, Error> {
         let mut chunks = stream.chunks(step);
         let mut pieces = Vec::new();
         loop {
@@ -436,6 +505,26 @@ mod tests {
         #[test]
         fn other_bytes_are_no_answer(bytes: Vec<u8>, step in 1..9_usize) {
             prop_assert!(read(&bytes, step).is_err());
+            prop_assert!(read_whole(&bytes, step).is_err());
+        }
+
+        #[test]
+        fn a_whole_answer_has_all_its_parts_and_any_cut_is_noticed(
+            text in "(?s).{1,9}",
+            step in 1..60_usize,
+            cut: prop::sample::Index,
+        ) {
+            let call = json!({"type": "function", "function": {"name": "get", "arguments": "{}"}});
+            let message = json!({"reasoning_content": "Hm.", "content": text, "tool_calls": [call, call]});
+            let completion = json!({"choices": [{"message": message, "finish_reason": "tool_calls"}]});
+            let bytes = format!("\n\n{completion:#}").into_bytes();
+            let mut expected = vec![(AnswerPartKind::Reasoning, "Hm.".to_owned()), (AnswerPartKind::Text, text)];
+            for index in 0..2 {
+                expected.push((AnswerPartKind::Call(index), "get".to_owned()));
+                expected.push((AnswerPartKind::Arguments(index), "{}".to_owned()));
+            }
+            prop_assert_eq!(read_whole(&bytes, step), Ok(expected));
+            prop_assert_eq!(read_whole(&bytes[..cut.index(bytes.len())], step), Err(Error::Truncated));
         }
     }
 
@@ -474,6 +563,20 @@ mod tests {
         ] {
             let pieces = read(stream(parts, "\n").as_bytes(), 7).unwrap();
             assert_eq!(pieces, expected.map(|(kind, text)| (kind, text.to_owned())));
+        }
+    }
+
+    #[test]
+    fn a_whole_answer_must_be_a_completion_of_limited_size() {
+        let endless = " ".repeat(MAX_SSE_LINE_BYTES + 1);
+        for (body, error) in [
+            ("<html>", Error::NoCompletion),
+            (r#"{"choices": []}"#, Error::NoCompletion),
+            (r#"{"choices": 1}"#, Error::NoCompletion),
+            (r#"{"error": {"message": "No."}}"#, Error::ProviderFailed),
+            (endless.as_str(), Error::TooLarge),
+        ] {
+            assert_eq!(read_whole(body.as_bytes(), 1 << 16), Err(error));
         }
     }
 

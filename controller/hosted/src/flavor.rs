@@ -1,4 +1,4 @@
-//! How providers differ, in one table. `docs/reference/providers.md` has the source of each entry.
+//! How providers differ, in one table. `docs/reference/engines.md` has the source of each entry.
 //!
 //! What depends on the model is not here: such a request is sent, and the provider's refusal decides.
 
@@ -25,6 +25,9 @@ pub struct ProviderRequestQuirks {
     pub extra_sampling_fields: &'static [&'static str],
     /// The most stop strings.
     pub max_stop_strings: usize,
+    /// All tenants would share the server's prefix cache. So it gets a salt for each, and because it may ignore that,
+    /// no client learns its count of cached tokens.
+    pub shares_prefix_cache: bool,
     /// A code that means a rate limit here, and something else at other providers.
     pub rate_limit_code: Option<&'static str>,
     /// The name of the header for the key.
@@ -73,6 +76,7 @@ const OPENAI_REQUEST_QUIRKS: ProviderRequestQuirks = ProviderRequestQuirks {
     ignored_while_thinking: &[],
     extra_sampling_fields: &[],
     max_stop_strings: usize::MAX,
+    shares_prefix_cache: false,
     rate_limit_code: None,
     key_header: "authorization",
     key_prefix: "Bearer ",
@@ -130,6 +134,7 @@ impl ProviderRequestQuirks {
                 schema_support: JsonSchemaSupport::Any,
                 needs_json_word: false,
                 extra_sampling_fields: &["top_k", "min_p", "repetition_penalty"],
+                shares_prefix_cache: true,
                 ..OPENAI_COMPATIBLE_REQUEST_QUIRKS
             },
         }

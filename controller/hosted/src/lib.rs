@@ -10,13 +10,16 @@ mod call;
 pub mod estimate;
 pub mod events;
 pub mod flavor;
+mod health;
+pub mod losses;
 mod probe;
 mod refusal;
 pub mod schema;
+mod thinking;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::{Context, anyhow, bail};
 use hyper::Uri;
@@ -28,6 +31,7 @@ use izar_http::{ClientConnector, ConnectionRoute, HttpProxy};
 
 pub use call::ProviderCall;
 use flavor::ProviderRequestQuirks;
+use health::HostedModelHealth;
 
 /// The hosted models in this controller's settings, by their names in routes.
 #[derive(Clone, Default)]
@@ -44,8 +48,7 @@ pub struct HostedModel {
     uri: Uri,
     authorization: Option<HeaderValue>,
     client: izar_http::HttpClient,
-    /// The result of the last probe.
-    last_probe: Mutex<Option<Result<(), String>>>,
+    health: Mutex<HostedModelHealth>,
 }
 
 /// Why there is no whole answer. Each text continues a sentence that begins with the provider.
@@ -127,10 +130,7 @@ impl HostedModel {
         let rules = ProviderRequestQuirks::for_flavor(settings.flavor);
         let authorization = settings.secret_file.as_deref().map(|file| {
             let secret = read_secret(file).context("secret_file")?;
-            let mut value = HeaderValue::try_from(format!("{}{}", rules.key_prefix, secret.trim()))
-                .context("secret_file must have one line")?;
-            value.set_sensitive(true);
-            anyhow::Ok(value)
+            authorization_value(rules.key_prefix, &secret)
         });
         Ok(Self {
             name: model_name(provider, id)?,
@@ -139,7 +139,7 @@ impl HostedModel {
             provider_model_id: id.to_owned(),
             client: izar_http::HttpClient::pooled(build_connector(&url, settings)?),
             rules,
-            last_probe: Mutex::default(),
+            health: Mutex::default(),
             uri: url.parse()?,
             authorization: authorization.transpose()?,
         })
@@ -158,6 +158,20 @@ impl HostedModel {
             &["text"]
         }
     }
+
+    fn health(&self) -> MutexGuard<'_, HostedModelHealth> {
+        self.health
+            .lock()
+            .expect("no code panics while it holds this lock")
+    }
+}
+
+fn authorization_value(prefix: &str, secret: &str) -> anyhow::Result<HeaderValue> {
+    // As text, a header value must be ASCII.
+    let bytes = format!("{prefix}{}", secret.trim()).into_bytes();
+    let mut value = HeaderValue::try_from(bytes).context("secret_file must have one line")?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 fn build_connector(url: &str, settings: &Settings) -> anyhow::Result<ClientConnector> {
@@ -208,5 +222,18 @@ fn explain_status(status: u16) -> &'static str {
         300..=399 => "Izar follows no redirect; an operator must correct its url",
         503 => "it is overloaded",
         _ => "it has failed",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_is_any_one_line() {
+        let value = authorization_value("Bearer ", "密钥 ").unwrap();
+        assert_eq!(value, "Bearer 密钥");
+        assert!(value.is_sensitive());
+        assert!(authorization_value("Bearer ", "two\nlines").is_err());
     }
 }

@@ -24,6 +24,8 @@ const BASIC_PROBE_MAX_TOKENS: u32 = 16;
 const FEATURE_PROBE_MAX_TOKENS: u32 = 256;
 /// How long a whole answer may take.
 const PROBE_TIMEOUT_MS: u32 = 60_000;
+/// Probes have no secret. They send a salt to find a server that refuses the field.
+const PROBE_CACHE_SALT: &str = "izar-probe";
 /// A black PNG of 64 by 64 pixels.
 const PROBE_IMAGE_BASE64: &str = "iVBORw0KGgoAAAANSUhEUgAAAEAAAABACAIAAAAlC+aJAAAAIklEQVR42u3BAQ0AAADCoPdPbQ8HFAAAAAAAAAAAAAAA8G4wQAAB7OHIlwAAAABJRU5ErkJggg==";
 
@@ -46,9 +48,9 @@ struct ProbeAnswer {
 }
 
 impl HostedModel {
-    /// The result of the last probe, if there was one.
+    /// Whether the model passes its probes, if there was one. It does despite a rate limit, unless that never ends.
     pub fn last_probe(&self) -> Option<Result<(), String>> {
-        self.last_probe.lock().expect("it is only copied").clone()
+        self.health().verdict()
     }
 
     /// A model that is not probed counts as ready.
@@ -58,22 +60,19 @@ impl HostedModel {
 
     /// Probes the model for ever.
     pub async fn run_probes(&self, interval: Duration) {
+        let mut was_ready = self.is_ready();
         loop {
-            let result = match self.send_probe(ProviderCapabilityProbe::Plain).await {
-                // A rate-limited provider is only busy, and tells every caller so at once.
-                Ok(_) | Err((Error::RateLimited(_), _)) => Ok(()),
-                Err((error, cause)) => {
-                    if self.is_ready() {
-                        log::warn!(model:% = self.name, cause:%; "a hosted model fails its probe");
-                    }
-                    // Without the request id, which would make each probe a new problem.
-                    Err(error.to_string())
-                }
-            };
-            if result.is_ok() && !self.is_ready() {
+            let result = self.send_probe(ProviderCapabilityProbe::Plain).await;
+            let (error, cause) = result.err().unzip();
+            self.health().record_probe(error.map_or(Ok(()), Err));
+
+            let is_ready = self.is_ready();
+            if is_ready && !was_ready {
                 log::info!(model:% = self.name; "a hosted model passes its probe again");
+            } else if let Some(cause) = cause.filter(|_| was_ready && !is_ready) {
+                log::warn!(model:% = self.name, cause:%; "a hosted model fails its probe");
             }
-            *self.last_probe.lock().expect("it is only copied") = Some(result);
+            was_ready = is_ready;
             tokio::time::sleep(interval).await;
         }
     }
@@ -232,6 +231,7 @@ impl HostedModel {
             frequency_penalty: None,
             presence_penalty: None,
             seed: None,
+            cache_salt: PROBE_CACHE_SALT,
             thinking: ThinkingOptions {
                 is_on,
                 effort: None,

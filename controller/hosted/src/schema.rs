@@ -2,10 +2,20 @@
 //!
 //! A validator cannot be interrupted, and a few references can make it work for ever. So a cheaper walk first
 //! bounds its work. No reference may leave the schema.
+//!
+//! Where a prompt hides values, `substitutes` widens the schema for the model, and `forms` fits its answer to the
+//! original.
+
+mod forms;
+mod substitutes;
 
 use boon::{Compiler, SchemaIndex, Schemas, SchemeUrlLoader};
 use izar_text::grammar::MAX_SCHEMA_BYTES;
+use regex::{Regex, RegexBuilder};
 use serde_json::Value;
+
+pub use forms::{ChosenForms, OpenValue};
+pub use substitutes::{MAX_WIDENED_FIELDS, Substitutes};
 
 /// How deep a schema may be nested, and how deep a check may go. Both protect the stack.
 const MAX_SCHEMA_NESTING: usize = 40;
@@ -176,15 +186,30 @@ fn is_safe_to_compile(value: &Value, depth: usize, patterns: &mut usize) -> bool
 
 fn is_pattern_within_limits(pattern: &str, count: &mut usize) -> bool {
     *count += 1;
-    // In JSON schemas, these classes have only ASCII.
-    let ascii = pattern
+    *count <= MAX_SCHEMA_PATTERNS && compile_pattern(pattern).is_some()
+}
+
+fn compile_pattern(pattern: &str) -> Option<Regex> {
+    RegexBuilder::new(&ascii_classes(pattern))
+        .size_limit(MAX_COMPILED_PATTERN_BYTES)
+        .build()
+        .ok()
+}
+
+/// In JSON schemas, these classes have only ASCII.
+fn ascii_classes(pattern: &str) -> String {
+    pattern
         .replace(r"\w", "[0-9A-Za-z_]")
-        .replace(r"\d", "[0-9]");
-    *count <= MAX_SCHEMA_PATTERNS
-        && regex::RegexBuilder::new(&ascii)
-            .size_limit(MAX_COMPILED_PATTERN_BYTES)
-            .build()
-            .is_ok()
+        .replace(r"\d", "[0-9]")
+}
+
+/// Whether the keyword `type` names this type, or is missing.
+fn allows_type(schema: &Value, name: &str) -> bool {
+    match &schema["type"] {
+        Value::String(only) => only == name,
+        Value::Array(names) => names.iter().any(|listed| listed == name),
+        _ => true,
+    }
 }
 
 fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {

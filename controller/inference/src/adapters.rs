@@ -13,6 +13,7 @@ use izar_common::id::{Hash, ItemId, NodeId, TurnId, WorkerId};
 use izar_common::tune::{FineTuningWorkerRequest, FineTuningWorkerResponse, TuningUploadKind};
 use izar_common::wire::faults::RequestRetryFingerprint;
 use izar_consensus::raft::RaftHandle;
+use izar_state::RegisteredModel;
 use izar_state::items::{MAX_ITEM_PART_BYTES, ProjectItem};
 use tokio::sync::OnceCell;
 
@@ -62,6 +63,11 @@ pub struct TuningWorkerSession<'a> {
 }
 
 impl AdapterTransferService {
+    /// The number of a base model's layers, unless this controller cannot read its files.
+    pub async fn base_layer_count(&self, model: &RegisteredModel) -> Option<usize> {
+        Some(self.agents.footprint(model).await.ok()?.layer_count())
+    }
+
     /// The workers whose agents are too old for a tuning request.
     pub fn workers_too_old_for(&self, request: &FineTuningWorkerRequest) -> Vec<WorkerId> {
         let fleet = self.agents.fleet();

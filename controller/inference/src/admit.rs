@@ -18,6 +18,7 @@ mod prompt;
 mod quota_limit;
 mod references;
 mod sampling;
+mod substitutes;
 mod tokenize;
 mod trim;
 mod word_tokens;
@@ -33,6 +34,7 @@ use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::cursor::StreamCursor;
 use crate::error::Error;
+use crate::gate::ModelLocation;
 use crate::generation::EchoPrompt;
 use crate::input::{GenerationOptions, InferenceRequest, Prompt, ReasoningPlacement};
 use crate::memory::MemoryReservation;
@@ -133,8 +135,13 @@ impl InferenceService {
         let attachments = self
             .read_attachments(&model, &mut request, &mut memory)
             .await?;
-        let (gate_result, pending_exchange) =
+        let (mut gate_result, pending_exchange) =
             assemble_prompt(self, &model, &mut request, &mut memory).await?;
+        let answer_schemas =
+            substitutes::widen_schemas(&mut request, &gate_result, ModelLocation::Local)?;
+        if let Some(word_list_check) = &mut gate_result.word_list_check {
+            word_list_check.answer_schemas = answer_schemas;
+        }
         let prompt = tokenize_prompt(self, &model, &mut request, &mut memory).await?;
         let mut generation_plan =
             plan_generation(self, &model, &mut request, &prompt, &mut memory).await?;

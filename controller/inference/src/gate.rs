@@ -10,6 +10,7 @@ mod chat;
 mod guard_input;
 mod masker;
 mod moderation;
+mod paragraphs;
 mod passages;
 mod purpose;
 mod training;
@@ -118,6 +119,14 @@ impl InferenceService {
                 pepper.keyed_hash_of(&[b"label of a number", project.as_str().as_bytes(), number]);
             *hash.0.first_chunk().expect("a hash has 32 bytes")
         })
+    }
+}
+
+impl ContentGateResult {
+    /// Whether the prompt has the label of a masked number.
+    pub fn has_labels(&self) -> bool {
+        let word_list_check = self.word_list_check.as_ref();
+        word_list_check.is_some_and(|check| check.has_labels)
     }
 }
 

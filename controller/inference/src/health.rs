@@ -9,9 +9,10 @@ use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::audit::AuditTrail;
 use izar_cluster::catalog::ModelCatalog;
 use izar_cluster::metrics::ControllerMetrics;
+use izar_cluster::sites::PartnerSiteLink;
 use izar_common::clock::wall_ms;
 use izar_consensus::raft::{LeadershipStatus, RaftHandle};
-use izar_state::ReplicatedConfig;
+use izar_state::{ReplicatedConfig, ReplicatedState};
 use tokio::sync::watch;
 
 use crate::cache::AnswerCache;
@@ -44,6 +45,20 @@ pub struct ControllerReadinessService {
     pub(crate) metrics: Arc<ControllerMetrics>,
     /// Whether clients should move to another controller.
     pub(crate) draining: watch::Sender<bool>,
+    /// Whether clients should move to another controller or to the other site.
+    pub(crate) sheds_connections: watch::Sender<bool>,
+    pub(crate) partner_link: PartnerSiteLink,
+    pub(crate) warm_up_hold: watch::Sender<WarmUpHold>,
+}
+
+/// Whether clients should stay at the other site while this one warms up after its installation or restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WarmUpHold {
+    None,
+    /// It is not known yet what this site lacks.
+    Unchecked,
+    /// The names of its lacks.
+    Lacks(Vec<String>),
 }
 
 impl ControllerReadinessService {
@@ -75,8 +90,17 @@ impl ControllerReadinessService {
             readiness.ready = true;
             readiness.available = true;
         }
+        if let Some(reason) = config.admission.reason() {
+            return readiness.unavailable(reason.to_owned());
+        }
+        if config.keys.is_empty() && !config.is_catching_up && self.keys.may_lack_partner_keys() {
+            return readiness.unavailable(
+                "this site has no keys, and has not met the other site yet".to_owned(),
+            );
+        }
         if let Some(reason) = self
             .unavailable_reason()
+            .or_else(|| self.warm_up_reason())
             .filter(|_| !*self.draining.borrow())
         {
             return readiness.unavailable(reason);
@@ -102,6 +126,11 @@ impl ControllerReadinessService {
             .or_else(|| self.raft.not_ready_reason().map(|why| why.to_string()))
     }
 
+    /// Sets what holds this site back. It only has an effect during the warm-up, and while the other site answers.
+    pub fn set_warm_up_hold(&self, hold: WarmUpHold) {
+        self.warm_up_hold.send_replace(hold);
+    }
+
     /// Starts or ends a drain. While the controller drains, `/readyz` reports that it is not ready,
     /// and connections are closed after their next answers. Requests are still answered.
     pub fn set_draining(&self, draining: bool) {
@@ -116,6 +145,28 @@ impl ControllerReadinessService {
     /// Subscribes to whether the controller is draining.
     pub fn watch_draining(&self) -> watch::Receiver<bool> {
         self.draining.subscribe()
+    }
+
+    /// Subscribes to whether connections are closed after their next answers: during a drain, and while the site is
+    /// out of service.
+    pub fn watch_shedding(&self) -> watch::Receiver<bool> {
+        self.sheds_connections.subscribe()
+    }
+
+    /// Keeps [`Self::watch_shedding`] up to date. Cancellation-safe.
+    pub async fn follow_shedding(&self) {
+        let mut config = self.config.clone();
+        let mut draining = self.watch_draining();
+        loop {
+            let is_out_of_service = config.borrow_and_update().admission.reason().is_some();
+            let sheds = *draining.borrow_and_update() || is_out_of_service;
+            self.sheds_connections
+                .send_if_modified(|current| std::mem::replace(current, sheds) != sheds);
+            tokio::select! {
+                Ok(()) = config.changed() => {}
+                _ = draining.changed() => {}
+            }
+        }
     }
 
     /// Waits until this controller can answer, for at most `STARTUP_READINESS_TIMEOUT`.
@@ -140,6 +191,23 @@ impl ControllerReadinessService {
 
     pub fn answer_cache_stats(&self) -> AnswerCacheStats {
         cache_stats::collect_stats(&self.metrics, &self.answer_cache)
+    }
+
+    fn warm_up_reason(&self) -> Option<String> {
+        let is_warming_up = self.raft.state().read(ReplicatedState::is_warming_up);
+        if !is_warming_up || !self.partner_link.can_reach_partner() {
+            return None;
+        }
+        match &*self.warm_up_hold.borrow() {
+            WarmUpHold::None => None,
+            WarmUpHold::Unchecked => {
+                Some("this site is new, and is not checked yet; see izar sites".to_owned())
+            }
+            WarmUpHold::Lacks(names) => Some(format!(
+                "this site is new, and still lacks {}; see izar sites",
+                names.join(", ")
+            )),
+        }
     }
 
     fn config(&self) -> Arc<ReplicatedConfig> {

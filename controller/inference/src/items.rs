@@ -15,6 +15,7 @@ use izar_common::tasks;
 use izar_consensus::raft::RaftHandle;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::items::knowledge_bases::KnowledgeBaseMembership;
 use izar_state::items::{
     ItemCommand, ItemKind, ItemKindDiscriminant, MAX_ITEM_PART_BYTES, PaginationWindow,
     ProjectItem, ProjectItemPart,
@@ -54,6 +55,9 @@ pub struct UploadedFileMetadata {
     /// How long it is kept, if it expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lifetime_s: Option<u64>,
+    /// Set in the copy of a deleted file, whose lifetime does not begin again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restored: bool,
 }
 
 /// The label of a [`ItemKind::Failure`].
@@ -167,7 +171,40 @@ impl ProjectItemStore {
     pub async fn remove(&self, caller: &ApiCaller, item: ItemId) -> Result<(), Error> {
         let key = caller.key.id.clone();
         let project = caller.project.id.clone();
+        // Just after an upgrade, the leader may not have marked these files yet. A failure must not hold up an erasure.
+        let unmarked = self
+            .raft
+            .state()
+            .read(|state| state.unmarked_files_left_by(&project, item));
+        for file in unmarked {
+            if let Err(error) = self.mark_knowledge_base_file(&project, file).await {
+                log::warn!(project:%, error:%; "cannot record that a file was in a knowledge base");
+                break;
+            }
+        }
         propose_item_command(&self.raft, ItemCommand::Remove { key, project, item }).await
+    }
+
+    /// Records for good that a file has been in a knowledge base. Does nothing if the file is gone, or until the
+    /// feature level allows it.
+    pub async fn mark_knowledge_base_file(
+        &self,
+        project: &ProjectId,
+        file: ItemId,
+    ) -> Result<(), Error> {
+        let kind = ItemKind::KnowledgeBaseMark;
+        let unmarked = self.raft.state().read(|state| {
+            let is_due = state.shared_feature_level() >= kind.level()
+                && !state.has_knowledge_base_mark(project, file);
+            state.item(project, file).filter(|_| is_due)
+        });
+        let Some(file) = unmarked else {
+            return Ok(());
+        };
+        match Box::pin(self.put(self.new_child_item(&file, kind), &(), &[])).await {
+            Ok(_) | Err(Error::UnknownItem { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Finds an item, as far as this controller has applied the log.
@@ -256,15 +293,11 @@ impl ProjectItemStore {
         })
     }
 
-    /// Whether any knowledge base has a file, even as an earlier version of a document.
-    pub fn is_in_knowledge_base(&self, file: &ProjectItem) -> bool {
-        let has_document = |state: &ReplicatedState| {
-            state
-                .owned_items(file, ItemKindDiscriminant::Document)
-                .next()
-                .is_some()
-        };
-        self.raft.state().read(has_document)
+    /// Whether a file is or was in a knowledge base.
+    pub fn knowledge_base_membership(&self, file: &ProjectItem) -> KnowledgeBaseMembership {
+        self.raft
+            .state()
+            .read(|state| state.knowledge_base_membership(file))
     }
 
     /// Refuses a field while a controller of either site may lack a feature level.

@@ -83,6 +83,9 @@ impl ApiKeyAuthenticator {
     pub fn find_valid_key(&self, secret: &str, address: IpAddr) -> Result<ApiKey, Error> {
         let caller = self
             .authenticate(secret)
+            .map_err(|error| {
+                self.retryable_if_partner_may_know(self.key_by_secret(secret).as_ref(), error)
+            })
             .map_err(|error| self.retryable_if_misconfigured(error))?;
         caller.check_validity(address, wall_ms())?;
         self.upgrade_key_hash(secret, &caller.key);

@@ -26,6 +26,7 @@ pub mod conversation_builder;
 pub mod cursor;
 pub mod end_user;
 pub mod error;
+pub mod file_access;
 pub mod gate;
 pub mod generation;
 pub mod guards;
@@ -58,6 +59,7 @@ pub mod stream_buffer;
 mod template_variables;
 pub mod trace;
 pub mod turns;
+pub mod typed_values;
 mod wiring;
 pub mod word_lists;
 

@@ -10,6 +10,7 @@ use izar_cluster::kms::Keyring;
 use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_cluster::objects::ObjectStore;
 use izar_cluster::sites::PartnerSiteLink;
+use izar_cluster::sites::gate::SiteAdmissionGate;
 use izar_common::seal::HmacPepper;
 use izar_config::limits::ApiLimits;
 use izar_consensus::raft::RaftHandle;
@@ -70,6 +71,7 @@ pub struct InferenceHandles {
     pub sealed_texts: Arc<StoredTextCipher>,
     pub turns: Arc<TurnFinder>,
     pub limits: Arc<ApiLimits>,
+    pub site_gate: SiteAdmissionGate,
     /// The tasks of turns, and others that outlive a response.
     pub tasks: TaskTracker,
     /// Cancelled to abort those tasks when the controller shuts down. Their turns fail with `Error::ShuttingDown`.
@@ -182,8 +184,12 @@ impl InferenceHandles {
             catalog,
             hosted_models,
             draining: watch::Sender::new(false),
+            sheds_connections: watch::Sender::new(false),
+            partner_link: partner_link.clone(),
+            warm_up_hold: watch::Sender::new(crate::health::WarmUpHold::Unchecked),
         });
 
+        let site_gate = partner_link.admission_gate().clone();
         let inference = Arc::new(InferenceService {
             raft,
             partner_link,
@@ -226,6 +232,7 @@ impl InferenceHandles {
             sealed_texts,
             turns,
             limits,
+            site_gate,
             tasks,
             abort,
         }

@@ -10,11 +10,12 @@ use izar_common::id::{Hash, ProjectId};
 use izar_common::tasks::spawn_blocking;
 use izar_state::ReplicatedConfig;
 use izar_state::filter::{
-    CategoryHitCount, FilterFindings, TextSyntax, WordList, WordListCategory,
+    CategoryHitCount, FilterFindings, TextSyntax, WordList, WordListCategory, contains_label,
 };
 use tokio::sync::OnceCell;
 
 use crate::error::Error;
+use crate::typed_values::AnswerSchemas;
 
 /// The compiled word lists that requests have used, by version.
 #[derive(Default)]
@@ -27,6 +28,10 @@ pub struct WordListWithPromptFindings {
     pub findings: FilterFindings,
     /// Whether the answer is plain text or JSON.
     pub answer_syntax: TextSyntax,
+    /// Whether the prompt has the label of a masked number.
+    pub has_labels: bool,
+    /// Set if a local model gets wider schemas than the client's, for the sake of labels.
+    pub answer_schemas: Option<Arc<AnswerSchemas>>,
 }
 
 impl WordListCache {
@@ -56,6 +61,8 @@ impl WordListCache {
             list: cell.get_or_try_init(compile).await?.clone(),
             findings: FilterFindings::default(),
             answer_syntax: TextSyntax::Plain,
+            has_labels: false,
+            answer_schemas: None,
         }))
     }
 
@@ -72,6 +79,11 @@ impl WordListWithPromptFindings {
     /// The category that has blocked or refused the prompt, if any.
     pub fn rejecting_category(&self) -> Option<&WordListCategory> {
         self.findings.rejecting_category(&self.list)
+    }
+
+    /// Takes a text as the model will read it.
+    pub fn note_labels(&mut self, text: &str) {
+        self.has_labels = self.has_labels || contains_label(text);
     }
 
     pub fn hits(&self) -> Vec<CategoryHitCount> {

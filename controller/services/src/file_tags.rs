@@ -152,6 +152,11 @@ impl FileLookupTagIndexer {
                 tags.purpose = tag(blob::hash(label.purpose.as_bytes()));
                 tags.name = tag(blob::hash(label.name.as_bytes()));
                 tags.lifetime_ms = label.lifetime_s.map(|seconds| seconds * 1000);
+                if label.is_restored {
+                    let state = self.raft.state();
+                    let remaining = |ms| state.read(|state| state.remaining_lifetime_ms(&item, ms));
+                    tags.lifetime_ms = tags.lifetime_ms.map(remaining);
+                }
             }
         }
         Ok(tags)

@@ -14,6 +14,7 @@ use izar_gateway::request::AuthorizedRequest;
 use izar_gateway::request::batch_line::{EmbedRerankBatchLineHandler, GenerationBatchLineHandler};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
+use izar_inference::file_access::FileUse;
 use izar_inference::items::{ProjectItemStore, UploadedFileMetadata};
 use izar_services::batches::{
     BatchApiHooks, BatchLineHandler, BatchService, BatchStopReason, StoredBatchRecord,
@@ -120,11 +121,11 @@ async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> Handle
             pairs.iter().map(|(key, value)| (key, &**value)),
         )?;
     }
-    let file = objects::find(
+    let file = objects::find_file(
         &deps.items,
         &request,
-        FILE_ID_PREFIX,
         &create_request.input_file_id,
+        FileUse::Input,
     )?;
     if deps
         .items

@@ -602,6 +602,7 @@ mod tests {
                 choices: vec![choice_of("hi"), choice_of("ho")],
                 usage,
                 numerics: None,
+                is_prompt_truncated: false,
             },
         ))
         .unwrap();

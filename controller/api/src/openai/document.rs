@@ -374,6 +374,10 @@ pub fn route_docs() -> Vec<RouteDoc> {
     let mut language_model = model.clone();
     language_model["ready"] = true.into();
     language_model["input_modalities"] = json!(["text"]);
+    let mut reranker = model.clone();
+    reranker["id"] = "bge-reranker".into();
+    reranker["task"] = "rerank".into();
+    reranker["available"] = true.into();
     let gap = json!({"reason": "restored", "from": "2026-12-01", "to": "2026-12-02"});
     let usage = json!({
         "day": "2026-12-24", "tenant": "default", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
@@ -451,9 +455,9 @@ pub fn route_docs() -> Vec<RouteDoc> {
         RouteDoc::get("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", RouteErrorSet::Inference, write_error)
             .json_response(vec![json!({"object": "key", "id": "key-1", "tenant": "default", "day": "2026-12-24"})], &[]),
         RouteDoc::get("/v1/models", "Lists the models", RouteErrorSet::ApiKey, write_error)
-            .json_response(vec![json!({"object": "list", "data": [language_model, model]})], &[]),
+            .json_response(vec![json!({"object": "list", "data": [language_model, reranker, model]})], &[]),
         RouteDoc::get("/v1/models/{id}", "Shows a model", RouteErrorSet::ModelLookup, write_error)
-            .json_response(vec![language_model, model], &[]),
+            .json_response(vec![language_model, reranker, model], &[]),
     ];
     routes.extend(objects::route_docs());
     routes

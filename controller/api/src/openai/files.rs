@@ -14,6 +14,7 @@ use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_qu
 use izar_gateway::response::typed_response;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
+use izar_inference::file_access::FileUse;
 use izar_inference::items::{ProjectItemStore, UploadedFileMetadata};
 use izar_inference::memory::{MemoryReservation, attach_reservation};
 use izar_services::batches::BatchService;
@@ -21,6 +22,7 @@ use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::tuning::{TuningService, dataset};
 use izar_state::ReplicatedState;
 use izar_state::access::policy::ApiOperationScope;
+use izar_state::items::knowledge_bases::KnowledgeBaseMembership;
 use izar_state::items::tags::FileLookupTag;
 use izar_state::items::{
     ItemKind, ItemKindDiscriminant, MAX_ITEM_PART_BYTES, PaginationWindow, ProjectItem,
@@ -123,7 +125,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
     let memory = deps.budget.new_reservation(&caller.tenant, &caller.key.id);
     let hashing = deps.budget.run_blocking(&caller.key.id, None, move || {
         let checked = is_training
-            .then(|| dataset::validate(&file, file_filter, memory))
+            .then(|| dataset::validate_upload(&file, file_filter, memory))
             .transpose();
         checked.map(|_| blob::hash(&file))
     });
@@ -134,6 +136,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
         name: form.filename,
         purpose,
         lifetime_s,
+        is_restored: false,
     };
     let item = deps
         .items
@@ -166,7 +169,8 @@ async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerRe
     };
     let FileListFilters { unused } = parse_query(&request.http_head.uri)?;
     let to_object = |item: ProjectItem| async move {
-        if unused && deps.items.is_in_knowledge_base(&item) {
+        if unused && deps.items.knowledge_base_membership(&item) == KnowledgeBaseMembership::Current
+        {
             return Ok(None);
         }
         let label: UploadedFileMetadata = deps.items.read_label(&item).await?;
@@ -273,16 +277,9 @@ async fn delete(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
     objects::deleted_response(objects::path_segment(&request, 1), "file")
 }
 
-/// Finds the file that the path names. For keys with only [`DOCUMENT_READ_PERMISSIONS`], a file that is in no knowledge
-/// base does not exist.
 fn file_from_path(deps: &FileRouteDeps, request: &AuthorizedRequest) -> Result<ProjectItem, Error> {
     let id = objects::path_segment(request, 1);
-    let file = objects::find(&deps.items, request, FILE_ID_PREFIX, id)?;
-    if request.caller.is_allowed(ApiOperationScope::Files) || deps.items.is_in_knowledge_base(&file)
-    {
-        return Ok(file);
-    }
-    Err(Error::UnknownItem { id: id.to_owned() })
+    objects::find_file(&deps.items, request, id, FileUse::Download)
 }
 
 fn file_object(item: &ProjectItem, label: &UploadedFileMetadata) -> Value {

@@ -14,10 +14,11 @@ use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_qu
 use izar_gateway::{Gateway, body, form};
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
+use izar_inference::file_access::FileUse;
 use izar_inference::items::{IngestOrTuningFailureReason, ProjectItemStore, UploadedFileMetadata};
 use izar_inference::models::ModelResolver;
 use izar_services::file_tags::FileLookupTagIndexer;
-use izar_services::tuning::import::PeftConfig;
+use izar_services::tuning::import::{AdapterOrigin, PeftConfig};
 use izar_services::tuning::{
     MAX_TRAINING_BATCH_SIZE, MAX_TRAINING_STEPS, TuningJobProgress, TuningJobSpec, TuningService,
     dataset, plan, validation,
@@ -45,7 +46,13 @@ const TUNING_EVENT_LIST_BYTES_PER_STEP: usize = 1536;
 const MAX_ADAPTER_SUFFIX_BYTES: usize = 64;
 
 /// The fields of an import besides its file.
-const ADAPTER_IMPORT_FIELDS: [&str; 4] = ["model", "config", "suffix", "base_model_name_or_path"];
+const ADAPTER_IMPORT_FIELDS: [&str; 5] = [
+    "model",
+    "config",
+    "suffix",
+    "base_model_name_or_path",
+    "layers_to_transform",
+];
 
 #[derive(Deserialize)]
 struct Creation {
@@ -211,7 +218,7 @@ async fn check_dataset_file(
     id: &str,
 ) -> Result<(ProjectItem, usize), Error> {
     let caller = &request.caller;
-    let file = objects::find(&deps.items, request, FILE_ID_PREFIX, id)?;
+    let file = objects::find_file(&deps.items, request, id, FileUse::Training)?;
     if deps
         .items
         .read_label::<UploadedFileMetadata>(&file)
@@ -400,22 +407,29 @@ async fn import_adapter(
     let base_model = base_model.ok_or_else(|| Error::required("model"))?;
     let configured_base = peft_config
         .as_ref()
-        .and_then(|config| config.base_model.as_deref());
-    let trained_for = configured_base.or(form.get("base_model_name_or_path"));
-    let warning = trained_for.and_then(|name| tuning.base_model_warning(&base_model, name));
+        .and_then(|config| config.base_model.clone());
+    let origin = AdapterOrigin {
+        trained_for: configured_base
+            .as_deref()
+            .or(form.get("base_model_name_or_path")),
+        selects_layers: peft_config
+            .as_ref()
+            .is_some_and(|config| config.selects_layers)
+            || form.get("layers_to_transform") == Some("true"),
+    };
     let ignored = form
         .field_names()
         .filter(|name| !ADAPTER_IMPORT_FIELDS.contains(name));
-    let warnings: Vec<_> = ignored
+    let mut warnings: Vec<_> = ignored
         .map(|name| {
             format!("the field `{name:.40}` was ignored; adapter_config.json belongs in `config`")
         })
-        .chain(warning)
         .collect();
 
-    let item = import
-        .finish(&base_model, form.get("suffix"), peft_config)
+    let (item, adapter_warnings) = import
+        .finish(&base_model, form.get("suffix"), peft_config, origin)
         .await?;
+    warnings.extend(adapter_warnings);
     let mut model = json!(super::models::adapter_object(&deps.models.config(), &item));
     model["warnings"] = json!(warnings);
     json_response(&model)

@@ -20,11 +20,10 @@ pub async fn show(
     let (today, _) = quotas.today(&caller);
     let [key_usage, project_usage] = quotas.usage_on_day(&caller, today.day);
     // The project's usage includes what other keys have used.
-    let project_usage = Some(project_usage).filter(|_| {
-        caller
-            .check_request_scopes(ApiOperationScope::Usage, &ctx)
-            .is_ok()
-    });
+    let shows_project = caller
+        .check_request_scopes(ApiOperationScope::Usage, &ctx)
+        .is_ok();
+    let project_usage = shows_project.then_some(project_usage);
     json_response(&json!({
         "object": "key", "id": key.id, "roles": key.roles, "policy": key.policy, "today": key_usage,
         "project": {"id": project.id, "policy": project.policy, "today": project_usage},

@@ -42,6 +42,12 @@ pub struct OpenAiModelObject {
     /// Whether a language model has a replica that can answer now.
     #[serde(skip_serializing_if = "Option::is_none")]
     ready: Option<bool>,
+    /// The purpose of a model other than a language model: `embedding`, `rerank` or `speech`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    task: Option<&'static str>,
+    /// Whether such a model can answer now. It has no `ready`, because clients find language models by that field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    available: Option<bool>,
     /// The kinds of input that the model accepts. OpenAI does not have this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     input_modalities: Option<&'static [&'static str]>,
@@ -62,6 +68,8 @@ fn model_object(
         parent: None,
         examples: None,
         ready: None,
+        task: None,
+        available: None,
         input_modalities: None,
     })
 }
@@ -80,8 +88,19 @@ fn model_object_with_readiness(
         .iter()
         .any(|id| id == deployment.id.as_str())
         || deps.models.is_route_ready(caller, name);
+    let task = if manifest.is_language_model() {
+        None
+    } else if manifest.is_speech() {
+        Some("speech")
+    } else if manifest.is_cross_encoder() {
+        Some("rerank")
+    } else {
+        Some("embedding")
+    };
     Some(OpenAiModelObject {
         ready: manifest.is_language_model().then_some(is_ready),
+        task,
+        available: task.is_some().then_some(is_ready),
         input_modalities: Some(deps.models.input_modalities(deployment)),
         ..model_object(config, name, deployment)?
     })
@@ -102,6 +121,8 @@ fn hosted_models(
         parent: None,
         examples: None,
         ready: Some(true),
+        task: None,
+        available: None,
         input_modalities: Some(model.modalities()),
     })
 }

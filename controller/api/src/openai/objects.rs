@@ -11,6 +11,7 @@ use izar_gateway::Gateway;
 use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_gateway::response::typed_response;
 use izar_inference::error::Error;
+use izar_inference::file_access::FileUse;
 use izar_inference::items::{self, ProjectItemStore};
 use izar_services::batches;
 use izar_services::file_tags::FileLookupTagIndexer;
@@ -312,7 +313,24 @@ pub fn parse_id(prefix: &str, text: &str) -> Result<ItemId, Error> {
     })
 }
 
-/// Finds an object of the caller's project.
+/// Finds a file of the caller's project, if the caller may read it.
+pub fn find_file(
+    items: &ProjectItemStore,
+    request: &AuthorizedRequest,
+    text: &str,
+    file_use: FileUse,
+) -> Result<ProjectItem, Error> {
+    let id = parse_id(FILE_ID_PREFIX, text)?;
+    let is_file = |kind: &ItemKind| matches!(kind, ItemKind::File { .. });
+    let found = items.find(&request.caller.project.id, id, is_file);
+    let file = found.map_err(|_| Error::UnknownItem {
+        id: text.to_owned(),
+    })?;
+    items.check_file_access(&request.caller, &file, file_use)?;
+    Ok(file)
+}
+
+/// Finds an object of the caller's project. Only [`find_file`] finds files.
 pub fn find(
     items: &ProjectItemStore,
     request: &AuthorizedRequest,
@@ -320,7 +338,6 @@ pub fn find(
     text: &str,
 ) -> Result<ProjectItem, Error> {
     let matches_prefix = |kind: &ItemKind| match kind {
-        ItemKind::File { .. } => prefix == FILE_ID_PREFIX,
         ItemKind::Store => prefix == VECTOR_STORE_ID_PREFIX,
         ItemKind::Batch => prefix == FILE_BATCH_ID_PREFIX,
         ItemKind::Job => prefix == TUNING_JOB_ID_PREFIX,

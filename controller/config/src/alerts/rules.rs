@@ -92,6 +92,7 @@ pub const ALERT_RULE_DEFAULTS: &[(&str, u64, AlertThreshold)] = &[
     ("IzarControllerSecretWrong", 0, AlertThreshold::None),
     ("IzarStorageRefused", 0, AlertThreshold::None),
     ("IzarPartnerLifeUnconfirmed", 0, AlertThreshold::None),
+    ("IzarSiteCannotCarryOn", 30, AlertThreshold::None),
     ("IzarBackupsForeign", 0, AlertThreshold::None),
     ("IzarQuotaNearlyUsed", 60, AlertThreshold::Ratio(0.8)),
     ("IzarElectionsRecur", 60, AlertThreshold::None),

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::escapes::encode;
 use super::*;
+use crate::decoded_copy::decode_all;
 
 const KINDS: &str = "id-number bank-card mobile-number email-address";
 const VALUES: [&str; 7] = [
@@ -29,7 +30,14 @@ fn prompt(list: &Arc<WordList>, text: &str, table: Option<&mut PseudonymTable>) 
         u128::from(hasher.finish()).to_le_bytes()
     });
     let text_filter = TextFilter::new(list.clone(), FilterDirection::Input, TextSyntax::Json);
-    text_filter.check_prompt(text, &labeler, table, &mut FilterFindings::default())
+    let mut found = FoundValues::default();
+    text_filter.check_prompt(
+        text,
+        &labeler,
+        table,
+        &mut found,
+        &mut FilterFindings::default(),
+    )
 }
 
 #[test]
@@ -102,7 +110,14 @@ fn values_never_leave_and_come_back_however_the_stream_is_cut() {
         let mut restorer = PseudonymRestorer::new(table.into(), syntax);
         let pieces = sent.split_inclusive(|_| random.random());
         let restored: String = pieces.map(|piece| restorer.push(piece)).collect();
-        assert_eq!(restored + &restorer.finish(), plain, "seed {seed}");
+        let restored = restored + &restorer.finish();
+        assert_eq!(decode_all(&restored), decode_all(&plain), "seed {seed}");
+        if syntax == TextSyntax::Json {
+            assert!(
+                serde_json::from_str::<Value>(&restored).is_ok(),
+                "seed {seed}"
+            );
+        }
     }
 }
 
@@ -112,14 +127,14 @@ fn only_issued_placeholders_are_put_back_and_json_stays_valid() {
     let text = r#"{"ann":"lee","a":1.3800138E10,"b":"138 0013 8000"}"#;
     assert_eq!(
         prompt(&personal("pseudonymize"), text, Some(&mut table)),
-        r#"{"TERM1bbbbbbbb":"TERM2bbbbbbbb","a":"MOBILE3bbbbbbbb","b":"MOBILE3bbbbbbbb"}"#
+        r#"{"TERM1bbbbbbbb":"TERM2cbbbbbbb","a":"MOBILE3dbbbbbbb","b":"MOBILE3Adbbbbbbb"}"#
     );
-    let call = r#"[MOBILE3bbbbbbbb,TERM1bbbbbbbb,"\\\u0054erm2BBBBBBBB"]"#;
+    let call = r#"[MOBILE3dbbbbbbb,TERM1bbbbbbbb,"\\\u0054erm2CBBBBBBB"]"#;
     assert_eq!(
         table.restore(call, TextSyntax::Json),
         r#"[13800138000,"ann","\\lee"]"#
     );
-    let others = "TERM3bbbbbbbb TERM4bbbbbbbb TERM01bbbbbbbb TERMbbbbbbbb TERM1bbbbbbbc TERM1bbb";
+    let others = "TERM3dbbbbbbb TERM2bbbbbbbb TERM1Abbbbbbbb TERM4fbbbbbbb TERM01bbbbbbbb TERMbbbbbbbb TERM1bbbbbbbc TERM1bbb";
     assert_eq!(table.restore(others, TextSyntax::Plain), others);
 }
 

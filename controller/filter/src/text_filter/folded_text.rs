@@ -29,14 +29,22 @@ pub struct FoldedText {
 /// A folded letter, and the character that it came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoldedLetter {
-    folded: char,
+    pub folded: char,
     /// The letter continues a word, so no term begins or ends before it.
-    continues_word: bool,
+    pub continues_word: bool,
     source_len: u16,
     source_start: usize,
 }
 
 impl FoldedText {
+    /// For a part of a text, which begins at `position`.
+    pub fn starting_at(position: usize) -> Self {
+        Self {
+            consumed_bytes: position,
+            ..Self::default()
+        }
+    }
+
     /// Takes the text from `consumed_bytes` on.
     pub fn push(&mut self, mut rest: &str, decoding: EscapeDecodingMode, is_end: bool) {
         while let Some(raw) = rest.chars().next() {

@@ -40,7 +40,7 @@ impl TextFilter {
             }
         }
         RedactedText {
-            text: rewrite(text, &matches, labeler, pseudonyms),
+            text: rewrite(text, &matches, &[], labeler, pseudonyms),
             numbers_by_label,
         }
     }

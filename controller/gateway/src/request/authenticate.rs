@@ -80,5 +80,7 @@ async fn look_up_after_catch_up(
     }
     keys.catch_up_after_refusal(claimed_key(keys, credential).as_ref(), refusal)
         .await?;
-    look_up_caller(keys, credential, address)
+    look_up_caller(keys, credential, address).map_err(|refusal| {
+        keys.retryable_if_partner_may_know(claimed_key(keys, credential).as_ref(), refusal)
+    })
 }

@@ -210,12 +210,14 @@ async fn joined_response(
         choices: Vec::new(),
         usage: TokenUsage::default(),
         numerics: None,
+        is_prompt_truncated: false,
     };
     while let Some(answer) = answers.next().await {
         let CompleteAnswer {
             choices,
             usage,
             numerics,
+            ..
         } = answer?;
         let is_first = joined.choices.is_empty();
         joined.numerics = if is_first || joined.numerics == numerics {

@@ -108,6 +108,7 @@ pub async fn fetch(
                     choices,
                     usage,
                     numerics: None,
+                    is_prompt_truncated: false,
                 },
             )))
         }

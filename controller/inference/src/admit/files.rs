@@ -40,6 +40,8 @@ const OFFICE_XML_SNIFF_STRINGS: [&str; 4] = [
     "<office:document",
 ];
 
+const PROMPT_FILE_NAME_MARKER: &str = "[file name]: ";
+const PROMPT_FILE_BEGIN_MARKER: &str = "[file content begin]";
 pub(super) const PROMPT_FILE_END_MARKER: &str = "[file content end]";
 
 /// Reads the files of one request.
@@ -156,7 +158,9 @@ impl FileAttachmentReader<'_> {
             Ok((parts, file.upload))
         };
         match result.await {
-            Err(Error::Invalid { .. } | Error::Unsupported { .. }) if !is_required => {
+            Err(Error::Invalid { .. } | Error::Unsupported { .. } | Error::OutOfScope { .. })
+                if !is_required =>
+            {
                 let note = attachments::omission_note(attachment, media_type, reason, omissions);
                 Ok((vec![MessagePart::Text(note)], None))
             }
@@ -296,10 +300,16 @@ pub fn with_file_markers(name: &str, text: &str) -> String {
     )
 }
 
+/// Whether a line is one of those that [`with_file_markers`] adds.
+pub(crate) fn is_file_marker(line: &str) -> bool {
+    line.starts_with(PROMPT_FILE_NAME_MARKER)
+        || [PROMPT_FILE_BEGIN_MARKER, PROMPT_FILE_END_MARKER].contains(&line.trim_end())
+}
+
 fn file_header(name: &str) -> String {
     match name.replace(char::is_control, " ").trim() {
-        "" => "[file content begin]\n".to_owned(),
-        name => format!("[file name]: {name}\n[file content begin]\n"),
+        "" => format!("{PROMPT_FILE_BEGIN_MARKER}\n"),
+        name => format!("{PROMPT_FILE_NAME_MARKER}{name}\n{PROMPT_FILE_BEGIN_MARKER}\n"),
     }
 }
 

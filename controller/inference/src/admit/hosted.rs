@@ -18,6 +18,7 @@ use izar_common::image::AttachmentSource;
 use izar_hosted::HostedModel;
 use izar_hosted::body::{HostedChatRequest, ProviderRequestBody, RequestedJsonFormat};
 use izar_hosted::estimate::TokenEstimate;
+use izar_hosted::losses::LossDetector;
 use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::filter::PseudonymTable;
 use izar_state::items::ItemKind;
@@ -27,14 +28,16 @@ use super::images::{self, all_attachments};
 use super::sampling::resolve_sampling;
 use super::tokenize::chat_bytes;
 use super::{
-    AdmittedRequest, PromptAwaitingAdmission, assemble, files, quota_limit, references, trim,
+    AdmittedRequest, PromptAwaitingAdmission, assemble, files, quota_limit, references,
+    substitutes, trim,
 };
 use crate::error::Error;
-use crate::gate::ContentCheckProof;
+use crate::gate::{ContentCheckProof, ModelLocation};
 use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy, ReasoningPlacement};
 use crate::memory::{self, MemoryReservation};
 use crate::models::ResolvedModel;
 use crate::offload::offload_if_large;
+use crate::typed_values::AnswerSchemas;
 use crate::{InferenceService, audit_content, template_variables};
 pub use constraints::HostedAnswerConstraints;
 pub use limits::{check, check_access, check_claim, only_chats_error};
@@ -51,6 +54,7 @@ pub struct PreparedProviderRequest {
     /// The tokens that are reserved for the prompt. `estimate` is what it probably has.
     pub reserved_prompt_tokens: u32,
     pub estimate: TokenEstimate,
+    pub loss_detector: LossDetector,
     /// Set with the first token.
     pub has_first_token: AtomicBool,
     /// The kind of content in the body that needs the provider's `documents` permission, if any.
@@ -59,6 +63,8 @@ pub struct PreparedProviderRequest {
     pub constraints: Arc<HostedAnswerConstraints>,
     /// Set if the body has placeholders. Their real values are kept only here.
     pub pseudonyms: Option<Arc<PseudonymTable>>,
+    /// Set if the body has wider schemas than the client's.
+    pub answer_schemas: Option<Arc<AnswerSchemas>>,
     _gate_proof: ContentCheckProof,
 }
 
@@ -93,8 +99,13 @@ pub(super) async fn admit(
     let constraints = Arc::new(HostedAnswerConstraints::new(
         expect_chat(&mut request.prompt),
         &request.options,
-        gate_result.pseudonyms.as_deref(),
+        &gate_result,
     ));
+    let answer_schemas =
+        substitutes::widen_schemas(&mut request, &gate_result, ModelLocation::Provider)?;
+    if gate_result.pseudonyms.is_some() {
+        substitutes::explain_placeholders(expect_chat(&mut request.prompt));
+    }
     if constraints.has_schema() {
         let constraints = constraints.clone();
         let checked = inference
@@ -110,8 +121,12 @@ pub(super) async fn admit(
         }
     }
     template_variables::infer_thinking_from_name(&request.model_name, &mut request.options);
+    let cache_salt = inference
+        .pepper
+        .provider_cache_salt(&hosted_model.provider, &request.caller.tenant);
     let body = build_body(
         &hosted_model,
+        &cache_salt.to_string(),
         expect_chat(&mut request.prompt),
         &mut request.options,
         &mut memory,
@@ -120,6 +135,7 @@ pub(super) async fn admit(
     let hosted_request = PreparedProviderRequest {
         reserved_prompt_tokens: body.reserved_tokens,
         estimate: body.prompt_estimate,
+        loss_detector: body.loss_detector.clone(),
         has_first_token: AtomicBool::new(false),
         body: body.with_max_tokens(max_tokens).into(),
         constraints,
@@ -127,6 +143,7 @@ pub(super) async fn admit(
         model: hosted_model,
         document_kind,
         pseudonyms: gate_result.pseudonyms,
+        answer_schemas,
         _gate_proof: gate_result.gate_proof,
     };
 
@@ -247,6 +264,7 @@ async fn load_images(
 
 fn build_body(
     hosted_model: &HostedModel,
+    cache_salt: &str,
     conversation: &Conversation,
     options: &mut GenerationOptions,
     memory: &mut MemoryReservation,
@@ -275,6 +293,7 @@ fn build_body(
         frequency_penalty: Some(options.frequency_penalty).filter(|it| *it != 0.0),
         presence_penalty: Some(options.presence_penalty).filter(|it| *it != 0.0),
         seed: options.seed,
+        cache_salt,
         thinking: limits::parse_thinking(hosted_model, options)?,
     };
     let image_sizes = all_attachments(&conversation.messages).map(|image| match &image.source {

@@ -15,6 +15,7 @@ use crate::attachments::AttachmentOmissionReason;
 use crate::auth::ApiCaller;
 use crate::contexts::PastTurn;
 use crate::error::Error;
+use crate::file_access::FileUse;
 use crate::input::{GenerationOptions, ImagePixelLimits, Prompt};
 pub use crate::items::attachment_item_id;
 use crate::memory::MemoryReservation;
@@ -82,8 +83,11 @@ impl ImageAttachmentReader<'_> {
             for attachment in all_attachments(&turn.messages) {
                 let item =
                     find_stored_file(self.inference, self.caller, attachment, |_| true).await;
-                // The image may still be on its way from the other site.
-                let item = item.map_err(|_| Error::StorageUnreadable)?;
+                let item = item.map_err(|error| match error {
+                    Error::OutOfScope { .. } => error,
+                    // The image may still be on its way from the other site.
+                    _ => Error::StorageUnreadable,
+                })?;
                 let image = match self.decode_item(&attachment.field, &item, memory).await {
                     // An earlier model of the conversation may have taken other shapes.
                     Err(Error::Invalid { .. }) if images_by_turn.len() >= required_turns => {
@@ -148,12 +152,14 @@ impl ImageAttachmentReader<'_> {
                     self.read_attachment(attachment, &mut sources, memory).await
                 };
                 notes.push(match read.await {
-                    Err(Error::Invalid { .. }) if !is_required => Some(attachments::omission_note(
-                        attachment,
-                        "image",
-                        AttachmentOmissionReason::Unreadable,
-                        &mut options.omissions,
-                    )),
+                    Err(Error::Invalid { .. } | Error::OutOfScope { .. }) if !is_required => {
+                        Some(attachments::omission_note(
+                            attachment,
+                            "image",
+                            AttachmentOmissionReason::Unreadable,
+                            &mut options.omissions,
+                        ))
+                    }
                     image => {
                         chat.images.push(image?);
                         check_pixel_bytes(&attachment.field, &chat.images)?;
@@ -241,7 +247,7 @@ impl ImageAttachmentReader<'_> {
     }
 }
 
-/// Finds the stored file that an attachment names.
+/// Finds the stored file that an attachment names, if the caller may read it.
 pub(super) async fn find_stored_file(
     inference: &InferenceService,
     caller: &ApiCaller,
@@ -255,16 +261,21 @@ pub(super) async fn find_stored_file(
             .find(project, attachment_item_id(attachment)?, matches_kind)
             .ok()
     };
-    if let Some(item) = find() {
-        return Ok(item);
+    let mut found = find();
+    if found.is_none() {
+        // Another controller may have stored it a moment ago.
+        inference.raft.read_index().await?;
+        found = find();
     }
-    // Another controller may have stored it a moment ago.
-    inference.raft.read_index().await?;
-    find().ok_or_else(|| {
+    let item = found.ok_or_else(|| {
         let field = &attachment.field;
         let message = format!("`{field}`: this project has no file with this id");
         Error::invalid(field, message)
-    })
+    })?;
+    inference
+        .items
+        .check_file_access(caller, &item, FileUse::Input)?;
+    Ok(item)
 }
 
 /// Replaces each image of a message by a note, for a model that reads only text.

@@ -11,9 +11,10 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::wire::{Extensible, level};
 use izar_hosted::ProviderCall;
 use izar_hosted::events::{self, AnswerUpdate, MAX_ANSWER_BYTES_PER_TOKEN};
+use izar_hosted::losses::PromptTruncation;
 use izar_state::command::Command;
-use izar_state::turns::TurnAnswerAuditDetails;
 use izar_state::turns::usage::UnreportedProviderUsage;
+use izar_state::turns::{TurnAnswerAuditDetails, TurnOpening};
 use izar_state::{ReplicatedState, audit};
 use izar_text::answer_parser::AnswerPartKind;
 use tokio::time::{Instant, sleep_until};
@@ -66,24 +67,16 @@ pub async fn relay_answer(
     if let Err(error) = check_still_allowed(inference, request, hosted_request).await {
         return (error.into(), TurnTotals::default());
     }
-    let pseudonyms = hosted_request
-        .pseudonyms
-        .as_ref()
-        .zip(request.delivery.word_list_check.as_ref());
+    let word_list_check = request.delivery.word_list_check.as_ref();
     let mut relay = HostedAnswerRelay {
         inference,
         provider_call: ProviderCall::new(&hosted_request.model, hosted_request.body.clone()),
         request,
         hosted_request,
         running_turn,
-        restorer: pseudonyms.map(|(table, word_list_check)| {
-            AnswerPseudonymRestorer::new(table, word_list_check.answer_syntax)
-        }),
-        word_filter: request
-            .delivery
-            .word_list_check
-            .as_ref()
-            .and_then(AnswerWordFilter::new),
+        restorer: word_list_check
+            .and_then(|check| AnswerPseudonymRestorer::new(hosted_request, check.answer_syntax)),
+        word_filter: word_list_check.and_then(AnswerWordFilter::new),
         answer_audit: AuditedAnswer::new(&request.caller),
         pieces: StoredAnswerParts::default(),
         memory: request.resources.memory.new_for_same_key(),
@@ -111,28 +104,70 @@ pub async fn relay_answer(
         }
     };
     let (usage, estimated_tokens) = relay.charged_usage(&pending_outcome);
-    let totals = relay.totals(usage);
+    let truncation = hosted_request
+        .loss_detector
+        .prompt_truncation(relay.provider_call.reported_usage());
+    let totals = relay.totals(usage, truncation.is_some());
     relay.record_metrics(usage);
     // The provider must stop now, however long the record takes.
     drop(relay);
     if usage.is_estimate {
         record_estimate(inference, request, estimated_tokens).await;
     }
+    if let Some(truncation) = truncation {
+        let mut omissions = request.delivery.omissions.clone();
+        omissions.add_provider_truncation();
+        running_turn.set_omissions(omissions.entries());
+        record_truncation(inference, request, truncation).await;
+    }
     (pending_outcome, totals)
+}
+
+/// The opening of the request's turn, if both sites can read records of this feature level.
+fn opening_at_level(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    feature_level: u16,
+) -> Option<TurnOpening> {
+    let shared_level = inference
+        .raft
+        .state()
+        .read(ReplicatedState::shared_feature_level);
+    let turn = inference.turns.find(request.ctx.turn_id)?;
+    (shared_level >= feature_level).then_some(turn.opening)
+}
+
+/// Notes that the provider has read only a part of the prompt: in the audit trail, or else in the log.
+async fn record_truncation(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+    truncation: PromptTruncation,
+) {
+    let Some(opening) = opening_at_level(inference, request, level::FEATURE_LEVEL_5) else {
+        log::warn!(turn:% = request.ctx.turn_id; "a provider has truncated a prompt");
+        return;
+    };
+    let command = audit::AuditCommand::NoteTruncation(Extensible(audit::TruncatedProviderPrompt {
+        turn: opening.turn,
+        project: opening.project,
+        key: opening.key,
+        model: opening.deployment,
+        estimated_tokens: truncation.estimated_tokens,
+        reported_tokens: truncation.reported_tokens,
+    }));
+    if inference
+        .raft
+        .propose(Command::Audit(command))
+        .await
+        .is_err()
+    {
+        log::warn!(turn:% = request.ctx.turn_id; "cannot record a truncated prompt without a quorum");
+    }
 }
 
 /// Notes in the audit trail that a part of a turn's charge is an estimate.
 async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest, tokens: u32) {
-    let is_supported = inference
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level)
-        >= level::FEATURE_LEVEL_4;
-    let turn = inference
-        .turns
-        .find(request.ctx.turn_id)
-        .filter(|_| is_supported);
-    let Some(opening) = turn.map(|turn| turn.opening) else {
+    let Some(opening) = opening_at_level(inference, request, level::FEATURE_LEVEL_4) else {
         return;
     };
     let command = audit::AuditCommand::NoteEstimate(Extensible(UnreportedProviderUsage {
@@ -210,6 +245,10 @@ impl HostedAnswerRelay<'_> {
             },
             update => update.map_err(|error| self.report_provider_error(error))?,
         };
+        self.hosted_request
+            .loss_detector
+            .check_arguments(&update)
+            .map_err(|error| self.report_provider_error(error.into()))?;
         self.received_bytes += update.bytes;
         if self.received_bytes
             > MAX_ANSWER_BYTES_PER_TOKEN * self.request.job_spec.sampling.max_tokens as usize
@@ -235,7 +274,8 @@ impl HostedAnswerRelay<'_> {
                 pieces.iter().map(|(_, text)| text.len()).sum::<usize>()
             };
             let before = size(&update.pieces);
-            update.pieces = restorer.restore_pieces(update.pieces, update.finish_reason.is_some());
+            let restored = restorer.restore_pieces(update.pieces, update.finish_reason);
+            update.pieces = restored.map_err(|error| self.report_provider_error(error.into()))?;
             let added = size(&update.pieces).saturating_sub(before);
             self.memory
                 .grow(memory::BODY_COPIES_IN_MEMORY * added)
@@ -372,7 +412,7 @@ impl HostedAnswerRelay<'_> {
         Error::provider(&model.name, fault, &cause)
     }
 
-    fn totals(&self, usage: TokenUsage) -> TurnTotals {
+    fn totals(&self, usage: TokenUsage, is_prompt_truncated: bool) -> TurnTotals {
         let inference = self.inference;
         let request = self.request;
         let filter_and_check = self
@@ -384,6 +424,7 @@ impl HostedAnswerRelay<'_> {
         });
         TurnTotals {
             usage,
+            is_prompt_truncated,
             details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: vec![self.answer_audit.digest(inference, &request.caller)],
                 hits: hits.unwrap_or_default(),

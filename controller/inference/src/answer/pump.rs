@@ -539,6 +539,7 @@ impl<'a> TokenPump<'a> {
             .collect();
         TurnTotals {
             usage: self.usage(),
+            is_prompt_truncated: false,
             details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: answer_audits
                     .map(|audit| audit.digest(self.inference, &self.request.caller))

@@ -365,7 +365,7 @@ impl TurnTask {
             &request,
             self.client,
             pending_outcome,
-            totals.usage,
+            &totals,
             closing_started,
         );
 
@@ -483,7 +483,7 @@ fn send_last_event(
     request: &AdmittedRequest,
     client: ClientSink,
     pending_outcome: PendingTurnOutcome,
-    usage: TokenUsage,
+    totals: &TurnTotals,
     closing_started: Instant,
 ) -> Option<StreamBufferWriter> {
     let metrics = &inference.metrics;
@@ -493,7 +493,12 @@ fn send_last_event(
             ending,
             ..
         } => {
-            let unsent = client.finish(last_choice, ending, usage);
+            let unsent = client.finish(
+                last_choice,
+                ending,
+                totals.usage,
+                totals.is_prompt_truncated,
+            );
             metrics.ending_seconds.observe(closing_started.elapsed());
             unsent
         }

@@ -157,7 +157,7 @@ impl RequestContentGate {
         }
         masker::mask_texts(
             Some(&mut masker.for_local_model()),
-            &mut RequestTextsToCheck::from_messages(field, &mut messages),
+            &mut RequestTextsToCheck::from_history(field, &mut messages),
         )?;
         Ok(messages)
     }

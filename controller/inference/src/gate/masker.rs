@@ -1,18 +1,20 @@
 //! Applies a word list to the texts of a request, and refuses those whose escapes are nested too deeply.
 //!
-//! A text with a blocked or refused term is replaced as a whole, so that it reaches no model, now or in a
-//! later turn of a stored conversation. It stops the request only if it is new.
+//! A new text with a blocked or refused term stops the request. It is replaced as a whole, so that it reaches no model
+//! in a later turn of a stored conversation either. Any other text stops nothing, and loses only some `paragraphs`.
+
+mod found_values;
 
 use izar_common::id::TurnId;
 use izar_state::filter::{
-    FilterDirection, FilterFindings, MaskLabeler, PseudonymTable, TextFilter, TextSyntax,
-    check_escape_depth,
+    FilterDirection, FilterFindings, FoundValues, MaskLabeler, PseudonymTable, TextFilter,
+    TextSyntax, check_escape_depth,
 };
 
-use super::ModelLocation;
 use super::walk::{
     MaskingTextKind, RequestTextDescriptor, RequestTextRecency, RequestTextsToCheck,
 };
+use super::{ModelLocation, paragraphs};
 use crate::error::Error;
 use crate::guards::GuardWordListRedactor;
 use crate::offload::offload;
@@ -26,6 +28,7 @@ pub struct PromptMasker {
     pub word_list_check: WordListWithPromptFindings,
     /// Set if the request goes to a provider, and the word list pseudonymizes.
     pub pseudonyms: Option<PseudonymTable>,
+    found_values: FoundValues,
     labeler: MaskLabeler,
     location: ModelLocation,
 }
@@ -34,6 +37,8 @@ pub struct PromptMasker {
 enum WordListMaskOutcome {
     Unchanged,
     Changed(String),
+    /// What is left of a text that would have been stopped.
+    PartlyWithheld(String),
     Stopped,
 }
 
@@ -45,7 +50,7 @@ pub fn mask_texts(
     let is_long = texts.bytes() > MAX_INLINE_WORD_FILTER_BYTES;
     let mut withheld_fields = Vec::new();
     let mut mask_all = || {
-        // A pseudonym is restored in the spelling that was seen first, so exact values are visited first.
+        // Only a provider's exact values are masked. A local model must be able to repeat them.
         if let Some(masker) = masker
             .as_deref_mut()
             .filter(|candidate| candidate.location == ModelLocation::Provider)
@@ -58,8 +63,8 @@ pub fn mask_texts(
         }
         texts.visit(&mut |position, text| {
             let outcome = match (check_escape_depth(text), &mut masker) {
-                // The client could not repair a stored turn, so the text is withheld instead of failing the request.
-                (Err(_), _) if position.age == RequestTextRecency::Stored => {
+                // The client could not repair its history, so the text is withheld instead of failing the request.
+                (Err(_), _) if position.age != RequestTextRecency::New => {
                     WordListMaskOutcome::Stopped
                 }
                 (Err(error), _) => {
@@ -73,6 +78,12 @@ pub fn mask_texts(
                 }
                 (Ok(()), _) => WordListMaskOutcome::Unchanged,
             };
+            let outcome = match outcome {
+                WordListMaskOutcome::Stopped => {
+                    withhold_paragraphs(masker.as_deref_mut(), position, text)
+                }
+                other => other,
+            };
             Ok(outcome.into_replacement(position, &mut withheld_fields))
         })
     };
@@ -81,7 +92,50 @@ pub fn mask_texts(
     } else {
         mask_all()?
     }
+    if let Some(masker) = masker.filter(|masker| !masker.found_values.is_empty()) {
+        // This pass is slower, but most requests do not need it.
+        let is_long = texts.bytes() > MAX_INLINE_WORD_FILTER_BYTES / 8;
+        let mut hide_all = || masker.hide_found_values(texts, &mut withheld_fields);
+        if is_long {
+            offload(hide_all)?
+        } else {
+            hide_all()?
+        }
+    }
     Ok(withheld_fields)
+}
+
+/// Keeps and masks the other paragraphs of a stopped text, unless it is new or has no paragraphs.
+fn withhold_paragraphs(
+    mut masker: Option<&mut PromptMasker>,
+    position: RequestTextDescriptor<'_>,
+    text: &str,
+) -> WordListMaskOutcome {
+    if position.age == RequestTextRecency::New {
+        return WordListMaskOutcome::Stopped;
+    }
+    // The first search has ended at the stop, but the values after it must be hidden in the other texts too.
+    let values = masker.as_deref_mut().map_or_else(Vec::new, |masker| {
+        let list = masker.word_list_check.list.clone();
+        TextFilter::new(list, FilterDirection::Input, syntax_of(position.form))
+            .locate(text, &mut masker.found_values)
+    });
+    if !matches!(
+        position.form,
+        MaskingTextKind::Prose | MaskingTextKind::ToolResult
+    ) {
+        return WordListMaskOutcome::Stopped;
+    }
+    // The rest is checked like any text, so a mistake in choosing paragraphs lets nothing through.
+    let rest = paragraphs::withhold(text, &values);
+    let Some(rest) = rest.filter(|rest| check_escape_depth(rest).is_ok()) else {
+        return WordListMaskOutcome::Stopped;
+    };
+    match masker.map(|masker| masker.mask_text(position, &rest)) {
+        None | Some(WordListMaskOutcome::Unchanged) => WordListMaskOutcome::PartlyWithheld(rest),
+        Some(WordListMaskOutcome::Changed(masked)) => WordListMaskOutcome::PartlyWithheld(masked),
+        Some(other) => other,
+    }
 }
 
 fn syntax_of(form: MaskingTextKind) -> TextSyntax {
@@ -108,19 +162,24 @@ impl PromptMasker {
         Box::new(Self {
             word_list_check,
             pseudonyms: pseudonymizes.then(new_pseudonym_table),
+            found_values: FoundValues::default(),
             labeler,
             location,
         })
     }
 
-    /// A masker with the same word list, as it applies to a local model, and without findings.
+    /// A masker with the same word list, as it applies to a local model, and without findings. It knows the same
+    /// values.
     pub fn for_local_model(&self) -> Box<Self> {
         let word_list_check = WordListWithPromptFindings {
             list: self.word_list_check.list.clone(),
             findings: FilterFindings::default(),
+            answer_schemas: None,
             ..self.word_list_check
         };
-        Self::new(word_list_check, self.labeler.clone(), ModelLocation::Local)
+        let mut masker = Self::new(word_list_check, self.labeler.clone(), ModelLocation::Local);
+        masker.found_values = self.found_values.clone();
+        masker
     }
 
     /// Creates the redactor for the guard's copy. It has its own pseudonym table, so it cannot undo the prompt's
@@ -141,6 +200,9 @@ impl PromptMasker {
         if text.is_empty() {
             return WordListMaskOutcome::Unchanged;
         }
+        if let Some(table) = self.pseudonyms.as_mut().filter(|_| position.has_images) {
+            table.keep_line_breaks();
+        }
         let may_stop = position.age == RequestTextRecency::New
             && self.word_list_check.rejecting_category().is_none();
         let WordListWithPromptFindings { list, findings, .. } = &mut self.word_list_check;
@@ -160,13 +222,21 @@ impl PromptMasker {
             text,
             &self.labeler,
             self.pseudonyms.as_mut(),
+            &mut self.found_values,
             target_findings,
         );
-        let is_stopped = target_findings.rejecting_category(list).is_some();
+        let stop_verdict = target_findings
+            .rejecting_category(list)
+            .map(|category| category.verdict);
+        if let Some(verdict) = stop_verdict.filter(|_| position.age != RequestTextRecency::New) {
+            // The other values are counted with the paragraphs that are kept.
+            separate_findings = separate_findings.retain_verdict(list, verdict);
+        }
         if !may_stop {
             findings.merge(&separate_findings);
         }
-        if is_stopped {
+        self.word_list_check.note_labels(&masked);
+        if stop_verdict.is_some() {
             WordListMaskOutcome::Stopped
         } else if masked == text {
             WordListMaskOutcome::Unchanged
@@ -195,7 +265,11 @@ impl PromptMasker {
         {
             return Ok(outcome);
         }
-        let detail = "it has a name or a value that this project's word list masks, so it cannot go to a hosted model";
+        if position.age != RequestTextRecency::New {
+            // No answer has to repeat the name in an earlier call.
+            return Ok(WordListMaskOutcome::Stopped);
+        }
+        let detail = "it has a name or a value that this project's word list hides, so it cannot go to a hosted model";
         Err(Error::unsupported(position.field, detail))
     }
 }
@@ -207,14 +281,18 @@ impl WordListMaskOutcome {
         position: RequestTextDescriptor<'_>,
         withheld_fields: &mut Vec<String>,
     ) -> Option<String> {
-        let field = match (self, position.age) {
+        let rest = match (self, position.age) {
             (Self::Unchanged, _) => return None,
             (Self::Changed(text), _) => return Some(text),
             // The request goes no further, but its schemas must stay readable until it is recorded.
             (Self::Stopped, RequestTextRecency::New) if is_exact(position.form) => return None,
-            (Self::Stopped, RequestTextRecency::New) => None,
-            (Self::Stopped, RequestTextRecency::Earlier) => Some(position.field),
-            (Self::Stopped, RequestTextRecency::Stored) => Some("stored_turns"),
+            (Self::Stopped, _) => None,
+            (Self::PartlyWithheld(rest), _) => Some(rest),
+        };
+        let field = match position.age {
+            RequestTextRecency::New => None,
+            RequestTextRecency::Earlier => Some(position.field),
+            RequestTextRecency::Stored => Some("stored_turns"),
         };
         if let Some(field) =
             field.filter(|field| !withheld_fields.iter().any(|known| known == field))
@@ -226,7 +304,7 @@ impl WordListMaskOutcome {
             MaskingTextKind::ToolArguments => "{}",
             MaskingTextKind::Exact | MaskingTextKind::ExactNumber => "withheld",
         };
-        Some(placeholder.to_owned())
+        Some(rest.unwrap_or_else(|| placeholder.to_owned()))
     }
 }
 

@@ -121,6 +121,13 @@ impl<'a> RequestTextsToCheck<'a> {
         )
     }
 
+    /// The messages of a chat, of which only the last turn is new.
+    pub fn from_history(field: &str, messages: &'a mut [ChatMessage]) -> Self {
+        let mut texts = Self::new(field, []);
+        texts.add_messages(messages);
+        texts
+    }
+
     pub fn from_strings(field: &str, texts: Vec<&'a mut String>) -> Self {
         Self::new(field, texts.into_iter().map(RequestTextPart::Text))
     }
@@ -282,8 +289,13 @@ impl<'a> RequestTextsToCheck<'a> {
                 .values_mut()
                 .map(RequestTextPart::TemplateVariable),
         );
+        self.add_messages(messages);
+        self.items.push(RequestTextPart::Tools(tools));
+    }
 
+    fn add_messages(&mut self, messages: &'a mut [ChatMessage]) {
         // Some clients keep a blocked question without an answer, so two user messages in a row are two turns.
+        // If the first is the question's attachment instead, it keeps all paragraphs that the list does not stop.
         let last_user_index = messages
             .iter()
             .rposition(|message| message.role == MessageRole::User);
@@ -301,7 +313,6 @@ impl<'a> RequestTextsToCheck<'a> {
             };
             self.items.push(RequestTextPart::Message(age, message));
         }
-        self.items.push(RequestTextPart::Tools(tools));
     }
 
     fn text_required_error(&self, verb: &str) -> Error {

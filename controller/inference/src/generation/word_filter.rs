@@ -14,11 +14,14 @@ use izar_state::filter::{
 use izar_text::answer_parser::AnswerPartKind;
 
 use super::{AnswerDelta, ChoiceGeneration, JobEnd, WorkerEventOutput};
+use crate::typed_values::AnswerRetyper;
 use crate::word_lists::WordListWithPromptFindings;
 
 /// Masks or ends one choice of an answer as the project's word list demands.
 pub struct AnswerWordFilter {
     list: Arc<WordList>,
+    /// Set if the model got wider schemas than the client's. It reads each piece before the filters do.
+    retyper: Option<AnswerRetyper>,
     /// One filter for all plain text, because clients join it even if tool calls come between.
     text_filter: TextFilter,
     /// The filter for thinking, or for the arguments of a tool call.
@@ -44,12 +47,16 @@ enum JsonStringState {
 }
 
 impl AnswerWordFilter {
-    /// Returns `None` if the word list has not refused the prompt and does not apply to answers.
+    /// Returns `None` if the word list has not refused the prompt, and cannot change the answer.
     pub fn new(word_list_check: &WordListWithPromptFindings) -> Option<Self> {
         let list = &word_list_check.list;
         let refusal = word_list_check.rejecting_category().cloned();
-        (refusal.is_some() || list.applies_to(FilterDirection::Output)).then(|| Self {
+        let schemas = word_list_check.answer_schemas.as_ref();
+        let is_needed =
+            refusal.is_some() || schemas.is_some() || list.applies_to(FilterDirection::Output);
+        is_needed.then(|| Self {
             list: list.clone(),
+            retyper: schemas.map(AnswerRetyper::new),
             text_filter: TextFilter::new(
                 list.clone(),
                 FilterDirection::Output,
@@ -143,34 +150,51 @@ impl AnswerWordFilter {
                 self.flush_part(delta);
                 self.part_kind = piece.kind;
             }
-            let new_filter =
-                |syntax| TextFilter::new(self.list.clone(), FilterDirection::Output, syntax);
-            let text = match piece.kind {
-                // A name must stay in one piece.
-                AnswerPartKind::Call(_) => {
-                    let name = new_filter(TextSyntax::Plain).check(piece.text, &mut self.findings);
-                    self.is_call_broken |= name != piece.text;
-                    name
+            match &mut self.retyper {
+                Some(retyper) => {
+                    let retyped = retyper.push(piece.kind, piece.text);
+                    self.filter_text(&retyped, delta);
                 }
-                AnswerPartKind::Text => self.text_filter.push(piece.text, &mut self.findings),
-                AnswerPartKind::Reasoning => self
-                    .part_filter
-                    .get_or_insert_with(|| new_filter(TextSyntax::Plain))
-                    .push(piece.text, &mut self.findings),
-                AnswerPartKind::Arguments(_) => self
-                    .part_filter
-                    .get_or_insert_with(|| new_filter(TextSyntax::Json))
-                    .push(piece.text, &mut self.findings),
-            };
-            self.emit(delta, text);
+                None => self.filter_text(piece.text, delta),
+            }
         }
         self.has_ended()
             .then_some(JobEnd::Finished(FinishReason::Stop))
             .or(generated.end)
     }
 
+    /// Filters the next text of the current part into `delta`.
+    fn filter_text(&mut self, text: &str, delta: &mut AnswerDelta) {
+        let new_filter =
+            |syntax| TextFilter::new(self.list.clone(), FilterDirection::Output, syntax);
+        let shown = match self.part_kind {
+            // A name must stay in one piece.
+            AnswerPartKind::Call(_) => {
+                let name = new_filter(TextSyntax::Plain).check(text, &mut self.findings);
+                self.is_call_broken |= name != text;
+                name
+            }
+            AnswerPartKind::Text => self.text_filter.push(text, &mut self.findings),
+            AnswerPartKind::Reasoning => self
+                .part_filter
+                .get_or_insert_with(|| new_filter(TextSyntax::Plain))
+                .push(text, &mut self.findings),
+            AnswerPartKind::Arguments(_) => self
+                .part_filter
+                .get_or_insert_with(|| new_filter(TextSyntax::Json))
+                .push(text, &mut self.findings),
+        };
+        self.emit(delta, shown);
+    }
+
     /// Emits what was held back, so that the parts of the answer stay in order.
     fn flush_part(&mut self, delta: &mut AnswerDelta) {
+        if let Some(retyper) = &mut self.retyper {
+            let held = retyper.flush(self.part_kind);
+            if !held.is_empty() {
+                self.filter_text(&held, delta);
+            }
+        }
         let rest = match self.part_filter.take() {
             Some(text_filter) => text_filter.finish(&mut self.findings),
             None => self.text_filter.pause(&mut self.findings),
@@ -214,6 +238,8 @@ mod tests {
             list: list.into(),
             findings: FilterFindings::default(),
             answer_syntax: TextSyntax::Plain,
+            has_labels: false,
+            answer_schemas: None,
         };
         let mut generated = WorkerEventOutput::default();
         let mut delta = AnswerDelta::default();

@@ -68,6 +68,15 @@ impl GuardServiceRegistry {
         }
     }
 
+    /// Probes the guards that are in use now, even those that were just called.
+    pub async fn probe_now(&self) {
+        for service in self.services.values() {
+            service.health.was_called.store(false, Relaxed);
+        }
+        let probes = self.names_in_use().into_iter().map(|name| self.probe(name));
+        future::join_all(probes).await;
+    }
+
     async fn probe(&self, name: String) {
         let Some(GuardService { client, health }) = self.services.get(&name) else {
             return;

@@ -108,6 +108,29 @@ impl ApiKeyAuthenticator {
         }
     }
 
+    /// Turns the refusal of an unknown key into an error at which clients move on, if the other site may know the key.
+    pub fn retryable_if_partner_may_know(
+        &self,
+        known_key: Option<&ApiKey>,
+        refusal: Error,
+    ) -> Error {
+        if refusal == Error::InvalidApiKey && known_key.is_none() && self.may_lack_partner_keys() {
+            return Error::Unavailable {
+                reason: "this site does not know the key, and has not met the other site yet; check the key, or use the other site".into(),
+            };
+        }
+        refusal
+    }
+
+    /// Whether this site began empty, and has not received the other site's keys.
+    pub(crate) fn may_lack_partner_keys(&self) -> bool {
+        self.raft.is_partner_configured()
+            && self
+                .raft
+                .state()
+                .read(|state| state.may_lack_partner_keys())
+    }
+
     /// The error for a request that was refused before its turn opened, and so before catching up. The key is checked
     /// again, because even a refusal reveals something, such as which models exist.
     pub async fn recheck_key_on_error(

@@ -18,6 +18,22 @@ const MAX_TRAINING_FILE_TOKENS: usize = 64 << 20;
 /// Memory for an example besides its tokens: its vector, and its index in a shuffled epoch.
 const TRAINING_EXAMPLE_OVERHEAD_BYTES: usize = 96;
 
+/// Like [`validate`], for an upload. Only a job decides whether it is a training or a validation file, so errors call it
+/// neither.
+pub fn validate_upload(
+    file: &[u8],
+    file_filter: Option<TrainingFileWordFilter>,
+    memory: MemoryReservation,
+) -> Result<usize, Error> {
+    validate(file, file_filter, memory).map_err(|error| match error {
+        Error::Invalid { field, message } => Error::Invalid {
+            field,
+            message: message.replacen("the training file", "the file", 1),
+        },
+        other => other,
+    })
+}
+
 /// Checks every record, and returns the number of examples.
 pub fn validate(
     file: &[u8],

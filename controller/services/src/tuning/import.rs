@@ -40,6 +40,17 @@ const ADAPTER_IMPORT_MEMORY_BYTES: usize = 16 << 20;
 
 const _: () = assert!(izar_common::tune::MAX_ADAPTER_PART_BYTES == MAX_ITEM_PART_BYTES);
 
+const NO_EFFECT_WARNING: &str = "the adapter changes nothing, so it answers like its base model; its `lora_alpha` is 0, or it was saved before training";
+
+/// What a trainer says about an adapter's base model.
+#[derive(Clone, Copy)]
+pub struct AdapterOrigin<'a> {
+    /// The trainer's name for the model.
+    pub trained_for: Option<&'a str>,
+    /// Whether some of its layers were left out on purpose.
+    pub selects_layers: bool,
+}
+
 /// An adapter while it is uploaded. Dropping it leaves nothing.
 pub struct AdapterImport<'a> {
     tuning: &'a TuningService,
@@ -91,23 +102,36 @@ impl TuningService {
         })
     }
 
-    /// Warns if a trainer's name for the base model is neither the deployment's nor its model's. Names
-    /// prove nothing, so this refuses nothing.
-    pub fn base_model_warning(
+    /// Warns if the names or the layers suggest another base model. They prove nothing, so this refuses nothing.
+    async fn base_model_warnings(
         &self,
         base_model: &ResolvedModel,
-        trained_for: &str,
-    ) -> Option<String> {
+        origin: AdapterOrigin<'_>,
+        leading_layers: Option<usize>,
+    ) -> Vec<String> {
+        let mut warnings = Vec::new();
         let config = self.models.config();
-        let model = &config.models.get(&base_model.revision)?.manifest.name;
-        if refers_to_model(trained_for, model)
-            || refers_to_model(trained_for, base_model.deployment.as_str())
+        let Some(registered) = config.models.get(&base_model.revision) else {
+            return warnings;
+        };
+        let model = &registered.manifest.name;
+        if let Some(trained_for) = origin.trained_for
+            && !refers_to_model(trained_for, model)
+            && !refers_to_model(trained_for, base_model.deployment.as_str())
         {
-            return None;
+            warnings.push(format!(
+                "the adapter was trained for `{trained_for:.200}` (its base_model_name_or_path), and runs on `{model}`; if these are different models, its answers will be poor"
+            ));
         }
-        Some(format!(
-            "the adapter was trained for `{trained_for:.200}` (its base_model_name_or_path), and runs on `{model}`; if these are different models, its answers will be poor"
-        ))
+        if let Some(adapted) = leading_layers.filter(|_| !origin.selects_layers)
+            && let Some(layers) = self.adapters.base_layer_count(registered).await
+            && adapted < layers
+        {
+            warnings.push(format!(
+                "the adapter changes only the first {adapted} of the {layers} layers of `{model}`; if it was trained for a model with fewer layers, its answers will be poor"
+            ));
+        }
+        warnings
     }
 
     async fn offload<T: Send + 'static>(
@@ -133,13 +157,14 @@ impl AdapterImport<'_> {
         Ok(())
     }
 
-    /// Checks the uploaded adapter, and stores it.
+    /// Checks the uploaded adapter, and stores it. Also returns warnings about what may be a mistake.
     pub async fn finish(
         mut self,
         model: &ResolvedModel,
         suffix: Option<&str>,
         peft_config: Option<PeftConfig>,
-    ) -> Result<ProjectItem, Error> {
+        origin: AdapterOrigin<'_>,
+    ) -> Result<(ProjectItem, Vec<String>), Error> {
         let Self { tuning, caller, .. } = self;
         let spool = self.flush().await?;
         let key = self.key.clone();
@@ -149,10 +174,25 @@ impl AdapterImport<'_> {
             if let Some(peft_config) = &peft_config {
                 file.apply_scaling(peft_config)?;
             }
-            Ok(file)
+            let has_effect = file.has_effect()?;
+            Ok((file, has_effect))
         };
-        let file = tuning.offload(caller, open).await?;
+        let (file, has_effect) = tuning.offload(caller, open).await?;
         self.check_storage(file.bytes())?;
+
+        let mut warnings = Vec::new();
+        if !has_effect {
+            warnings.push(NO_EFFECT_WARNING.to_owned());
+        }
+        // An export has its model's fingerprint, which the worker checks, whatever the model is called here.
+        if file.base().is_none() {
+            let leading_layers = file.leading_layer_count();
+            warnings.extend(
+                tuning
+                    .base_model_warnings(model, origin, leading_layers)
+                    .await,
+            );
+        }
 
         let mut item = tuning.items.new_item(caller, ItemKind::Job, Vec::new());
         item.kind = adapter_item_kind(item.id, suffix, model, None);
@@ -172,7 +212,7 @@ impl AdapterImport<'_> {
             (file, part) = self.read_part(file, index).await?;
             writer.write(&part).await?;
         }
-        Ok(writer.item().clone())
+        Ok((writer.item().clone(), warnings))
     }
 
     async fn flush(&mut self) -> Result<SealedFileWriter<File>, Error> {

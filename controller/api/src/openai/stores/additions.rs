@@ -3,6 +3,7 @@
 use izar_common::id::ItemId;
 use izar_gateway::request::AuthorizedRequest;
 use izar_inference::error::Error;
+use izar_inference::file_access::FileUse;
 use izar_inference::items::{UploadedFileMetadata, ordered_after, retry_on_conflict};
 use izar_services::knowledge::{
     self, DocumentMetadata, KnowledgeBaseSettings, documents_of, reindex, versions, withdrawals,
@@ -138,7 +139,7 @@ pub async fn validate_additions(
     let mut validated: Vec<ValidatedVectorStoreFile> = Vec::new();
     for addition in additions {
         refuse_expiry(addition.expires_after)?;
-        let file = objects::find(&deps.items, request, FILE_ID_PREFIX, &addition.file_id)?;
+        let file = objects::find_file(&deps.items, request, &addition.file_id, FileUse::Input)?;
         let UploadedFileMetadata { name: filename, .. } = deps.items.read_label(&file).await?;
         knowledge::check_file(&deps.knowledge_service, settings, &file, &filename).await?;
 
@@ -211,6 +212,10 @@ pub async fn add_documents(
     let mut added = Vec::new();
     for mut addition in additions {
         addition.metadata.edition = edition;
+        // The mark comes first, so that no crash leaves a document without one.
+        deps.items
+            .mark_knowledge_base_file(&store.project, addition.file)
+            .await?;
         added.push(retry_on_conflict(|| try_add_document(deps, request, store, &addition)).await?);
     }
     Ok(added)

@@ -1,15 +1,18 @@
 //! What a local model's grammar would enforce, and a provider may ignore: schemas, and the choice of tools. Pure.
 //!
-//! Answers are checked with their real values, because a placeholder fits no pattern. Schemas are kept as text,
-//! because a compiled one can be a thousand times as large.
+//! Answers are checked against the client's own schemas, with their real values. A masked number never comes back, so
+//! its label may stand in any typed field. Schemas are kept as text, because a compiled one can be a thousand times as
+//! large.
 
 use std::collections::HashMap;
 
 use izar_common::chat::{Conversation, OutputGrammar, ToolChoice};
 use izar_hosted::events::Error;
-use izar_hosted::schema::JsonSchemaValidator;
-use izar_state::filter::{PseudonymTable, TextSyntax};
+use izar_hosted::schema::{JsonSchemaValidator, Substitutes};
+use izar_state::filter::{TextSyntax, contains_label, label_pattern};
+use serde_json::Value;
 
+use crate::gate::ContentGateResult;
 use crate::input::GenerationOptions;
 use crate::output::AnswerToolCall;
 
@@ -20,16 +23,18 @@ pub struct HostedAnswerConstraints {
     /// The tools that it may call, with the schemas of the strict ones.
     tools: HashMap<String, Option<String>>,
     tool_choice: ToolChoice,
+    /// Whether the prompt has the label of a masked number.
+    has_labels: bool,
 }
 
 impl HostedAnswerConstraints {
-    /// The request has passed the gate, which may have put `pseudonyms` into it.
-    pub fn new(
+    /// The request has passed the gate, and its schemas have not been widened yet.
+    pub(crate) fn new(
         chat: &Conversation,
         options: &GenerationOptions,
-        pseudonyms: Option<&PseudonymTable>,
+        gate_result: &ContentGateResult,
     ) -> Self {
-        let restore = |text: &str, syntax| match pseudonyms {
+        let restore = |text: &str, syntax| match &gate_result.pseudonyms {
             Some(table) => table.restore(text, syntax),
             None => text.to_owned(),
         };
@@ -53,6 +58,7 @@ impl HostedAnswerConstraints {
                 ToolChoice::Named(name) => ToolChoice::Named(restore(name, TextSyntax::Plain)),
                 other => other.clone(),
             },
+            has_labels: gate_result.has_labels(),
         }
     }
 
@@ -99,9 +105,10 @@ impl HostedAnswerConstraints {
     /// be enforced stops no call.
     pub fn conforms(&self, text: &str, calls: &[AnswerToolCall]) -> bool {
         let fits = |schema: Option<&str>, json: &str| {
-            schema
-                .and_then(JsonSchemaValidator::new)
-                .is_none_or(|compiled| compiled.accepts(json))
+            schema.is_none_or(|schema| {
+                JsonSchemaValidator::new(schema).is_none_or(|compiled| compiled.accepts(json))
+                    || self.has_labels && conforms_with_labels(schema, json)
+            })
         };
         match calls {
             [] => fits(self.schema.as_deref(), text),
@@ -114,4 +121,20 @@ impl HostedAnswerConstraints {
     fn schema_of(&self, call: &AnswerToolCall) -> Option<&str> {
         self.tools.get(&call.name)?.as_deref()
     }
+}
+
+/// Whether JSON conforms to a schema, apart from labels in its typed fields.
+fn conforms_with_labels(schema: &str, json: &str) -> bool {
+    if !contains_label(json) {
+        return false;
+    }
+    let labels = Substitutes {
+        pattern: label_pattern(),
+        has_small_number: false,
+        allows_quoted_numbers: false,
+        relies_on_grammar: false,
+    };
+    let mut schema: Value = serde_json::from_str(schema).unwrap_or_default();
+    labels.widen(&mut schema);
+    JsonSchemaValidator::new(&schema.to_string()).is_some_and(|compiled| compiled.accepts(json))
 }

@@ -17,6 +17,8 @@ pub struct RequestTextDescriptor<'a> {
     pub field: &'a str,
     pub age: RequestTextRecency,
     pub form: MaskingTextKind,
+    /// Whether images stand in it. They are placed by its line breaks.
+    pub has_images: bool,
 }
 
 /// What kind of text it is. That decides whether and how it may be masked.
@@ -54,6 +56,7 @@ impl RequestTextsToCheck<'_> {
             field,
             age: RequestTextRecency::New,
             form: MaskingTextKind::Prose,
+            has_images: false,
         };
         let exact = |field| prose(field).with_form(MaskingTextKind::Exact);
         for item in &mut self.items {
@@ -90,6 +93,7 @@ impl RequestTextsToCheck<'_> {
                         field,
                         age: *age,
                         form: MaskingTextKind::Prose,
+                        has_images: false,
                     };
                     visit_message(position, message, visitor)?
                 }
@@ -191,6 +195,10 @@ fn visit_text_with_images(
         .map(|pair| &content[pair[0]..pair[1]])
         .collect();
     let line_counts: Vec<_> = parts.iter().map(|part| part.split('\n').count()).collect();
+    let position = RequestTextDescriptor {
+        has_images: true,
+        ..position
+    };
     let Some(changed) = visitor(position, &parts.join("\n"))? else {
         return Ok(());
     };
