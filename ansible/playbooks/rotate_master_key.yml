@@ -1,4 +1,4 @@
-# Replaces the master key at both sites while the cluster serves (docs/master-key.md). It restarts each controller three times.
+# Replaces the master key at both sites while the cluster serves (docs/encryption.md). It restarts each controller three times.
 # If a run is interrupted, run it again. The old key stays in cluster_pki_dir as retired-master-key-FINGERPRINT, for older backups.
 ---
 - name: Refuse an old Ansible

@@ -9,6 +9,7 @@ pub mod coverage;
 pub mod erasure_lists;
 mod history;
 mod list;
+mod peppers;
 pub mod progress;
 pub mod source;
 mod verify;
@@ -73,6 +74,10 @@ struct CreateBackupArgs {
     /// and without weights are counted separately [default: keep all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
+    /// With --keep, also keep the first backup of today and of the N days before (UTC), and their bases. Days
+    /// without a backup do not count
+    #[arg(long, value_name = "N", requires = "keep", default_value_t = 0)]
+    keep_daily: u32,
     /// After a complete backup, remove those that `izar backup list` marks as foreign to this site: other
     /// histories made them under its name
     #[arg(long)]
@@ -96,6 +101,9 @@ enum BackupCommand {
         file: String,
         #[command(flatten)]
         key: MasterKeyArgs,
+        /// Also check that the API keys work with the pepper in this file; repeat it if the pepper was replaced
+        #[arg(long, value_name = "FILE")]
+        pepper: Vec<PathBuf>,
     },
 }
 
@@ -132,7 +140,9 @@ impl MasterKeyArgs {
 pub async fn run(args: BackupArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     match (args.command, args.create) {
         (Some(BackupCommand::List { to }), _) => list::run(&to, globals).await,
-        (Some(BackupCommand::Verify { file, key }), _) => verify::run(&file, &key, globals).await,
+        (Some(BackupCommand::Verify { file, key, pepper }), _) => {
+            verify::run(&file, &key, &pepper, globals).await
+        }
         (None, Some(create_args)) => self::create_backup(create_args, globals).await,
         (None, None) => bail!("--to is missing: a folder, or s3://BUCKET/PREFIX"),
     }
@@ -273,9 +283,13 @@ async fn remove_replaced(
             .retain(|backup| !ownership.foreign.contains(&backup.name));
     }
     if let Some(keep) = args.keep {
+        let retention = prune::BackupRetention {
+            newest: keep as usize,
+            days: args.keep_daily as usize,
+        };
         report
             .removed
-            .extend(prune::run(location, &ownership, header, keep as usize).await?);
+            .extend(prune::run(location, &ownership, header, retention).await?);
     }
     Ok(())
 }

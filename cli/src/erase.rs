@@ -20,15 +20,24 @@ pub struct ConfirmationArgs {
     yes: bool,
 }
 
+/// What can be brought back after an erasure.
+#[derive(Debug, Clone, Copy)]
+pub enum Recoverable {
+    Nothing,
+    /// What `izar projects restore` copies from a backup.
+    Items,
+}
+
 impl ConfirmationArgs {
     /// Whether a person must [`confirm`].
     pub fn is_needed(self, as_json: bool) -> bool {
-        !self.yes
-            && !as_json
-            && stdin().is_terminal()
-            && stdout().is_terminal()
-            && stderr().is_terminal()
+        !self.yes && can_ask(as_json)
     }
+}
+
+/// Whether a person is there to answer a question.
+pub fn can_ask(as_json: bool) -> bool {
+    !as_json && stdin().is_terminal() && stdout().is_terminal() && stderr().is_terminal()
 }
 
 /// Erases conversations or a tenant's data. `path` returns the request's path for a dry run (`true`) or for a real one.
@@ -36,29 +45,37 @@ pub async fn run(
     path: impl Fn(bool) -> String,
     dry_run: bool,
     confirmation: ConfirmationArgs,
+    recoverable: Recoverable,
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
     let admin = globals.admin();
     if !dry_run && confirmation.is_needed(globals.json) {
-        confirm(&describe_erased_data(
-            &request_erasure(&admin, &path(true)).await?,
-        ))
-        .await?;
+        let found = request_erasure(&admin, &path(true)).await?;
+        confirm(&describe_erased_data(&found), recoverable).await?;
     }
     let deleted = request_erasure(&admin, &path(dry_run)).await?;
     show::print(globals.json, &deleted, format_summary)
 }
 
 /// Fails unless the person at the terminal agrees to the erasure that `description` names.
-pub async fn confirm(description: &str) -> anyhow::Result<()> {
-    eprint!("This erases {description}.\nIt cannot be undone. Continue? [y/N] ");
+pub async fn confirm(description: &str, recoverable: Recoverable) -> anyhow::Result<()> {
+    let warning = match recoverable {
+        Recoverable::Nothing => "It cannot be undone.",
+        Recoverable::Items => {
+            "Only files, knowledge bases and adapters can be brought back, and only from an earlier backup."
+        }
+    };
+    let question = format!("This erases {description}.\n{warning} Continue?");
+    ensure!(ask(&question).await?, "nothing was erased");
+    Ok(())
+}
+
+/// Whether the person at the terminal answers with yes.
+pub async fn ask(question: &str) -> anyhow::Result<bool> {
+    eprint!("{question} [y/N] ");
     let input = tokio::task::spawn_blocking(|| stdin().lines().next().transpose()).await?;
     let input = input.context("read the answer")?.unwrap_or_default();
-    ensure!(
-        matches!(input.to_lowercase().trim(), "y" | "yes"),
-        "nothing was erased"
-    );
-    Ok(())
+    Ok(matches!(input.to_lowercase().trim(), "y" | "yes"))
 }
 
 async fn request_erasure(admin: &AdminClient, path: &str) -> anyhow::Result<ErasureSummary> {

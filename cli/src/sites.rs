@@ -2,10 +2,13 @@
 
 mod audit;
 mod drill;
+mod standing;
+mod survival;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::ControllerStatus;
+use izar_admin_types::site_standing::PartnerStanding;
 use izar_admin_types::sites::{
     PartnerSiteReport, ReplicationBacklog, SiteDigestComparison, SitesOverview,
 };
@@ -32,11 +35,17 @@ enum SitesCommand {
         /// Name of the other site
         site: SiteId,
     },
+    /// Prepare this site for a planned stop: finish its answers, and hand its work to the other site
+    Leave(standing::SiteLeaveArgs),
+    /// End the other site for good, after it was switched off
+    Retire(standing::SiteRetireArgs),
     /// Replicate with another life of the other site: confirm a new one, or take back a displaced one
     Adopt {
         /// The life, as `izar sites` shows it
         life: String,
     },
+    /// Accept that a site lacks something to carry on alone: for the alert, for leaving and for /readyz
+    Accept(survival::AcceptLackArgs),
     /// Disconnect or stop the other site of a dev or staging cluster, and report recovery and loss
     Drill(Box<drill::SiteDrillArgs>),
 }
@@ -70,16 +79,9 @@ pub async fn run(args: SitesArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
             Ok(())
         }
         Some(SitesCommand::Audit(options)) => audit::run(options, globals).await,
-        Some(SitesCommand::DeclareLost { site }) => {
-            let lost: Value = admin
-                .post(&format!("/v1/sites/{site}/lost"), &json!({}))
-                .await?;
-            show::print(globals.json, &lost, |_| {
-                format!(
-                    "site {site} is declared lost: nothing waits for it, and from tomorrow this site takes over its share of quotas\n"
-                )
-            })
-        }
+        Some(SitesCommand::DeclareLost { site }) => standing::declare_lost(site, globals).await,
+        Some(SitesCommand::Leave(options)) => standing::leave(options, globals).await,
+        Some(SitesCommand::Retire(options)) => standing::retire(options, globals).await,
         Some(SitesCommand::Adopt { life }) => {
             let path = format!("/v1/sites/adopt/{}", percent_encode(&life));
             let adopted: Value = admin.post(&path, &json!({})).await?;
@@ -89,6 +91,7 @@ pub async fn run(args: SitesArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
                 )
             })
         }
+        Some(SitesCommand::Accept(options)) => survival::accept(options, globals).await,
         Some(SitesCommand::Drill(options)) => drill::run(*options, globals).await,
     }
 }
@@ -98,14 +101,23 @@ fn format_overview(
         site,
         partner,
         partner_status,
+        standing,
+        alone,
+        accepted_lacks,
     }: &SitesOverview,
 ) -> String {
+    let contact = partner
+        .as_ref()
+        .map(|report| (&report.site, report.connected));
+    let standing_lines = standing::describe(site, contact, standing);
     let Some(report) = partner else {
-        return format!("site {site} has no partner; docs/sites.md explains how to add one\n");
+        let alone = format!("site {site} has no partner; docs/sites.md explains how to add one");
+        return [vec![alone], standing_lines].concat().join("\n") + "\n";
     };
     let partner_site = &report.site;
     let link = match (report.connected, report.declared_lost) {
         (true, _) => "connected",
+        (false, true) if standing.standing == Some(PartnerStanding::Away) => "away",
         (false, true) => "declared lost",
         (false, false) => "disconnected",
     };
@@ -129,6 +141,11 @@ fn format_overview(
         &["DIRECTION", "LINK", "ROWS", "RECORDS", "LAG AT MOST"],
         &directions,
     )];
+    lines.extend(standing_lines);
+    if standing.is_retired {
+        // The other lines would advise how to serve again.
+        return lines.join("\n") + "\n";
+    }
     lines.extend(detail_lines(report));
     lines.extend(
         partner_status
@@ -141,6 +158,7 @@ fn format_overview(
             .iter()
             .map(|problem| format!("problem: {problem}")),
     );
+    lines.extend(survival::describe(alone, accepted_lacks));
     lines.join("\n") + "\n"
 }
 
@@ -170,7 +188,11 @@ fn detail_lines(report: &PartnerSiteReport) -> Vec<String> {
     if report.catching_up {
         lines.push(format!("this site refuses requests until it has the data from {site}; if that site is gone for good: izar sites declare-lost {site}"));
     }
-    if !report.synchronous && !report.declared_lost {
+    if report.joining && !report.declared_lost {
+        lines.push(format!(
+            "nothing waits for {site} until it has joined and caught up; strict projects are answered, and recorded as unacknowledged"
+        ));
+    } else if !report.synchronous && !report.declared_lost {
         lines.push(format!(
             "turns do not wait for {site} until it has caught up; strict projects get 503"
         ));
@@ -181,9 +203,14 @@ fn detail_lines(report: &PartnerSiteReport) -> Vec<String> {
 fn describe_fleet(status: &ControllerStatus) -> String {
     let connected = status.agents.iter().filter(|agent| agent.connected).count();
     let agents = format!("{connected} of {} agents connected", status.agents.len());
-    let deployments = status
-        .deployments
-        .iter()
-        .map(|d| format!("; {}: {} of {} replicas ready", d.name, d.ready, d.wanted));
+    let deployments = status.deployments.iter().map(|d| {
+        let note = show::outdated_note(d.serving_outdated);
+        format!(
+            "; {}: {} of {} replicas ready{note}",
+            d.name,
+            d.serving(),
+            d.wanted
+        )
+    });
     agents + &deployments.collect::<String>()
 }

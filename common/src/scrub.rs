@@ -83,7 +83,7 @@ impl DiskScrubSettings {
             report.errors.truncate(MAX_REPORTED_SCRUB_ERRORS);
             report.finished_ms = Some(wall_ms());
             for error in &report.errors {
-                log::error!(error:%; "the scrub cannot read a stored file; see docs/damage.md");
+                log::error!(error:%; "the scrub cannot read a stored file; see docs/operating.md#damage");
             }
         }
     }

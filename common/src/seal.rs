@@ -11,7 +11,7 @@ use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use rand::TryRngCore as _;
+use rand::TryRng as _;
 use ring::{aead, hmac};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -137,7 +137,7 @@ fn store_key(path: &Path, key: &[u8; SYMMETRIC_KEY_BYTES]) -> Result<(), Error> 
 
 fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    rand::rngs::OsRng
+    rand::rngs::SysRng
         .try_fill_bytes(&mut bytes)
         .expect("the operating system has randomness once it runs");
     bytes
@@ -285,6 +285,15 @@ impl HmacPepper {
         // No API key begins like this, so a salt is never the start of a key's hash.
         let Hash(hash) = self.keyed_hash(&format!("prefix cache of tenant {tenant}"));
         *hash.first_chunk().expect("a hash has 32 bytes")
+    }
+    /// Returns the salt of a tenant's prefix cache at a provider. It leaves the site, so it reveals neither
+    /// [`Self::cache_salt`] nor the salt at another provider.
+    pub fn provider_cache_salt(&self, provider: &str, tenant: &TenantId) -> Hash {
+        self.keyed_hash_of(&[
+            b"prefix cache at a provider",
+            provider.as_bytes(),
+            tenant.as_str().as_bytes(),
+        ])
     }
 }
 
@@ -481,6 +490,19 @@ mod tests {
             MasterKey::from_bytes([1; 32]).open(b"t", &sealed).unwrap(),
             b"izar"
         );
+    }
+
+    #[test]
+    fn a_providers_cache_salt_depends_on_pepper_provider_and_tenant() {
+        let salt = |pepper: u8, provider: &str, tenant: &str| {
+            HmacPepper::from_bytes([pepper; 32])
+                .provider_cache_salt(provider, &TenantId::new(tenant).unwrap())
+        };
+        let first = salt(1, "old", "bank");
+        assert_eq!(salt(1, "old", "bank"), first);
+        assert_ne!(salt(2, "old", "bank"), first);
+        assert_ne!(salt(1, "new", "bank"), first);
+        assert_ne!(salt(1, "old", "shop"), first);
     }
 
     #[test]

@@ -85,7 +85,7 @@ pub async fn with_extended_timeout<T>(work: impl Future<Output = T>) -> T {
         SYSTEMD_TIMEOUT_EXTENSIONS_LEFT.store(MAX_SYSTEMD_TIMEOUT_EXTENSIONS, Relaxed);
         extension_task.spawn(tasks::reporting_panic("start-timeout", async {
             while SYSTEMD_TIMEOUT_EXTENSIONS_LEFT
-                .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+                .try_update(Relaxed, Relaxed, |left| left.checked_sub(1))
                 .is_ok()
             {
                 notify(&[NotifyState::ExtendTimeoutUsec(
@@ -112,13 +112,9 @@ pub fn report_progress(line: &str) {
 /// Watches the loops of this process, and feeds the service manager's watchdog, if there is one, while they send
 /// heartbeats. Must be called within a tokio runtime.
 pub fn start_watchdog() {
-    let mut timeout_us = 0;
-    if sd_notify::watchdog_enabled(false, &mut timeout_us) && timeout_us > 0 {
-        watchdog::start(Duration::from_micros(timeout_us), || {
-            notify(&[NotifyState::Watchdog])
-        });
-    } else {
-        watchdog::start(DEFAULT_WATCHDOG_TIMEOUT, || {});
+    match sd_notify::watchdog_enabled().filter(|timeout| !timeout.is_zero()) {
+        Some(timeout) => watchdog::start(timeout, || notify(&[NotifyState::Watchdog])),
+        None => watchdog::start(DEFAULT_WATCHDOG_TIMEOUT, || {}),
     }
     tokio::spawn(tasks::process_critical(
         "runtime",
@@ -160,7 +156,7 @@ pub fn restart(socket: Option<&UnixListener>) -> anyhow::Result<()> {
 }
 
 fn notify(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(false, states) {
+    if let Err(error) = sd_notify::notify(states) {
         log::debug!(error:%; "cannot notify the service manager");
     }
 }

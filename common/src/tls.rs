@@ -441,6 +441,10 @@ pub fn service_client_config(
 }
 
 /// The cryptography of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "it has no post-quantum key exchange, but sealing and QUIC use ring too"
+)]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -122,6 +122,7 @@ impl ControllerDaemon {
             &config.console,
             config.admin.oidc.as_ref(),
             manual.is_installed(),
+            certificates.clone(),
         );
         let pages = console.merge(manual.routes());
         let admin_routes = control.https_router(oidc.clone()).merge(pages);
@@ -132,7 +133,7 @@ impl ControllerDaemon {
             admin_routes,
             serving_tasks.shutdown_token.clone(),
         );
-        serving::start_admin(&config, control, admin, &serving_tasks)?;
+        serving::start_admin(&config, control.clone(), admin, &serving_tasks)?;
         serving::start_api(&config, &node.member.raft, &requests, api, &serving_tasks)?;
 
         if let Some(oidc) = oidc {
@@ -148,7 +149,7 @@ impl ControllerDaemon {
             RequestTracer::probe_failed_collector,
         );
         node.start_maintenance();
-        operations.start_monitoring(alerts);
+        operations.start_monitoring(alerts, control);
         endpoints.write(&config.data_dir)?;
         log::info!(node:% = config.node, api:% = endpoints.api, quic:% = endpoints.quic; "controller is serving");
         Ok(Self {

@@ -80,6 +80,17 @@ class Partner(unittest.TestCase):
             fired()
             site.start(OTHER)
 
+    def test_a_site_without_an_agent(self):
+        site = self.site
+        site.launch(C1, OTHER)
+        site.wait_for_partner(C1)
+        site.izar("models import --echo --name echo")
+        with site.proving("IzarSiteCannotCarryOn") as fired:
+            site.izar("models deploy echo")
+            fired("a")
+            site.izar("sites accept a/capacity/echo")
+            site.izar("sites accept b/capacity/echo")
+
     def test_a_wrong_clock_that_expires_a_conversation(self):
         site = self.site
         site.launch(C1, AGENT, OTHER)

@@ -134,13 +134,13 @@ class Gpus(unittest.TestCase):
     def test_states(self):
         site = self.launch("limits.degraded_minutes = 1")
         with site.proving("IzarGpuBusy", "IzarGpuDegraded", "IzarGpuCordoned", "IzarGpuQuarantined") as fired:
-            self.happen("gpu0 utilization 97", "gpu1 persistence 0", "gpu2 xid 95", "gpu3 xid 54")
+            self.happen("gpu0 utilization 97", "gpu1 process 1", "gpu2 xid 95", "gpu3 xid 54")
             fired()
             subjects = {one["rule"]: one["subject"] for one in site.notified()}
             for gpu, state in enumerate(["Busy", "Degraded", "Cordoned", "Quarantined"]):
                 self.assertEqual(subjects[f"IzarGpu{state}"], f"{AGENT}/gpu{gpu}")
                 self.assertTrue(site.query(f'ALERTS{{alertname="IzarGpu{state}", gpu="{gpu}"}}'), state)
-            self.happen("gpu0 utilization 50", "gpu1 persistence 1")
+            self.happen("gpu0 utilization 50", "gpu1 process none")
             for gpu in (2, 3):
                 site.izar(f"gpus release {AGENT} {gpu} --reason replaced")
 

@@ -69,7 +69,7 @@ class Incremental(Cluster):
         self.assertEqual([one["bases"] for one in self.listed()], [[]])
 
 
-class TruncatedBase(Cluster):
+class Verification(Cluster):
     def setUp(self):
         super().setUp()
         until(lambda: self.izar("status")["level"] >= 2)
@@ -112,3 +112,12 @@ class TruncatedBase(Cluster):
         self.assertEqual({path.name for path in target.iterdir()}, {"blobs", "provisional.log"})
         self.assertEqual([file.read_text() for file in earlier], ["kept", "kept"])
         self.izar(f"restore {good['kept_as']} {options}")
+
+    def test_verify_says_whether_the_keys_work_with_a_pepper(self):
+        wrong = self.folder / "wrong-pepper"
+        wrong.touch(0o600)
+        wrong.write_text("ab" * 32)
+        verify = f"backup verify {self.backup()['kept_as']} --config {self.config(0)} --pepper {wrong}"
+        self.assertIn("keys were created with another pepper", self.fails(verify))
+        keys = self.izar(f"{verify} --pepper {self.config(0).parents[1]}/pepper")["pepper"]
+        self.assertEqual((keys["working_keys"] > 0, keys["refused_keys"]), (True, 0))

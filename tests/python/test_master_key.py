@@ -1,4 +1,4 @@
-"""The master key is replaced under load and through kills, at one site and at two (docs/master-key.md)."""
+"""The master key is replaced under load and through kills, at one site and at two (docs/encryption.md)."""
 
 import contextlib
 import hmac

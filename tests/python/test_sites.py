@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 from cluster import HELLO, IZAR, ROOT, until
 from sites import A, B, Sites
@@ -208,6 +209,38 @@ class Together(Sites):
         self.assertIn({"event": "turn_unacknowledged", "turn": unconfirmed.headers["x-request-id"]}, events)
         until(lambda: all(self.izar("contexts erasures").values()))
         until(lambda: self.izar("sites compare") == {"differing": 0, "unsettled": 0})
+
+    def strict_key(self, project):
+        self.izar(f"projects set {project} --replicated strict")
+        return self.change(f"keys create --project {project}")
+
+    def test_strict_answers_wait_for_a_slow_site(self):
+        key, messages = self.strict_key("patient"), [{"role": "user", "content": "a river " * 50}]
+        # The answers end one after another, so a record queues behind a shipment and needs two round trips.
+        with self.fault(round_trip_ms=1200), ThreadPoolExecutor(4) as pool:
+            asked = [pool.submit(self.chat, A, key, messages=messages, max_tokens=tokens) for tokens in (4, 24, 44, 64)]
+            answers = [one.result() for one in asked]
+            self.assertEqual([answer.status_code for answer in answers], [200] * 4)
+        self.izar(f"sites audit --export {self.folder}/slow")
+        events = [json.loads(line)["what"] for line in (self.folder / "slow/a.jsonl").read_text().splitlines()]
+        for answer in answers:
+            self.assertNotIn({"event": "turn_unacknowledged", "turn": answer.headers["x-request-id"]}, events)
+
+    def test_izar_chat_resumes_an_answer_whose_end_was_not_acknowledged(self):
+        key = self.strict_key("resuming")
+        options = f"--ready-file {self.file} --endpoint {','.join(self.endpoints)} --key {key['key']} --model echo"
+        line = [IZAR, "chat", *options.split(), "--max-tokens", "20", "--once", "a river " * 50]
+        expected = subprocess.check_output(line)
+
+        release = self.enterContext(self.hold(10))
+        command = self.enterContext(subprocess.Popen(line, stdout=subprocess.PIPE))
+        self.addCleanup(command.kill)
+        printed = command.stdout.read(1)
+        with self.fault(cut=True):
+            release()
+            until(lambda: not self.partner(A)["synchronous"])
+            self.assertIsNone(command.poll())
+        self.assertEqual((printed + command.stdout.read(), command.wait()), (expected, 0))
 
     def test_each_site_verifies_the_others_audit_and_shares_its_holds_and_texts(self):
         self.izar("projects set watched --audit-texts true")

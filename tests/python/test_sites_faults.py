@@ -74,7 +74,8 @@ class Disasters(Sites):
             for data in self.folder.glob("cluster/b-*/data"):
                 shutil.rmtree(data)
         self.client(pair, B).chat.complete(**HELLO, context_id=context)
-        self.assertEqual([trail["first"] for trail in self.izar("sites audit", B)["trails"]], [1, 1])
+        running = [trail for trail in self.izar("sites audit", B)["trails"] if not trail["trail"].startswith("b.")]
+        self.assertEqual([trail["first"] for trail in running], [1, 1])
 
     def test_drills_report_recovery_and_loss(self):
         for fault in ("link", "site"):

@@ -136,7 +136,7 @@ class Changing(Testbed):
 
 
 class Clients:
-    """Send plain and stored chats to all controllers in turn, and retry as docs/retries.md says."""
+    """Send plain and stored chats to all controllers in turn, and retry as docs/api.md says."""
 
     def __init__(self, bed: Changing, key: str, nodes: list[str]) -> None:
         self.bed, self.key, self.nodes = bed, key, itertools.cycle(nodes)

@@ -31,14 +31,19 @@ pub mod concurrent;
 pub mod erasures;
 mod faults;
 pub mod histories;
+pub mod joining;
+pub mod leaving;
 pub mod members;
 pub mod objects;
 pub mod rollouts;
 pub mod routes;
 pub mod samples;
 pub mod scaling;
+pub mod share_facts;
 pub mod sites;
 mod spread;
+pub mod survival;
+pub mod trail_return;
 
 fn folder() -> PathBuf {
     repository().join("tests/golden/wire")
@@ -115,6 +120,7 @@ fn every_message_matches_its_golden_bytes() {
     peer(&mut frames);
     commands::commands(&mut frames);
     sites::messages(&mut frames);
+    trail_return::messages(&mut frames);
     spread::messages(&mut frames);
     for entry in std::fs::read_dir(folder())
         .expect("the golden folder")
@@ -217,8 +223,10 @@ fn no_message_is_without_golden_bytes() {
                 };
                 let message = rest.split([' ', '{']).next().unwrap_or_default();
                 let is_row = text.contains(&format!("impl ReplicatedRow for {message} "));
-                // The processes of a split model are always the same program.
-                if !is_row && !path.ends_with("agent/engine/src/split.rs") {
+                // A worker and its children are always the same program.
+                let is_within_worker = path.ends_with("agent/engine/src/split.rs")
+                    || path.ends_with("agent/engine/src/calibration/process.rs");
+                if !is_row && !is_within_worker {
                     found.insert(message.to_owned());
                 }
             }

@@ -29,7 +29,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 58] = [
+const KINDS: [&str; 65] = [
     "head",
     "tenant",
     "project",
@@ -88,6 +88,13 @@ const KINDS: [&str; 58] = [
     "last-use",
     "rollout",
     "conflicts",
+    "site-standing",
+    "site-leave",
+    "joining",
+    "partner-revoked",
+    "survival",
+    "share-fact",
+    "life-trail",
 ];
 
 fn file(row: &EncodedRow) -> PathBuf {
@@ -97,7 +104,19 @@ fn file(row: &EncodedRow) -> PathBuf {
     if ["tenant", "project"].contains(&&*name) && id != DEFAULT_TENANT_AND_PROJECT.as_bytes() {
         name += "-set";
     }
-    if ["decision", "queued", "object", "history", "date", "control"].contains(&&*name) {
+    if [
+        "decision",
+        "queued",
+        "object",
+        "history",
+        "date",
+        "control",
+        "survival",
+        "share-fact",
+        "joining",
+    ]
+    .contains(&&*name)
+    {
         name += &format!("-{}", hex(&izar_common::blob::hash(id).0[..2]));
     }
     if name == "erasure-mark" {
@@ -312,6 +331,10 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .collect();
     let of_histories = crate::golden_bytes::histories::rows().into_iter();
     rows.extend(of_histories.filter(|row| KINDS[usize::from(row.key[0])] == "history"));
+    let of_survival = crate::golden_bytes::survival::rows().into_iter();
+    rows.extend(of_survival.filter(|row| {
+        ["survival", "history", "decision"].contains(&KINDS[usize::from(row.key[0])])
+    }));
     let of_dates = crate::golden_bytes::ageing::rows().into_iter();
     rows.extend(of_dates.filter(|row| KINDS[usize::from(row.key[0])].starts_with("date")));
     let of_objects = crate::golden_bytes::objects::rows().into_iter();
@@ -320,12 +343,27 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     rows.extend(
         of_wipes.filter(|row| ["sweep", "erasure-mark"].contains(&KINDS[usize::from(row.key[0])])),
     );
+    let of_shares = crate::golden_bytes::share_facts::rows().into_iter();
+    rows.extend(of_shares.filter(|row| KINDS[usize::from(row.key[0])] == "share-fact"));
     let of_scaling = crate::golden_bytes::scaling::rows().into_iter();
     rows.extend(of_scaling.filter(|row| KINDS[usize::from(row.key[0])] == "scaled"));
     let of_rollouts = crate::golden_bytes::rollouts::rows().into_iter();
     rows.extend(of_rollouts.filter(|row| KINDS[usize::from(row.key[0])] == "rollout"));
     let of_conflicts = crate::golden_bytes::concurrent::rows().into_iter();
     rows.extend(of_conflicts.filter(|row| KINDS[usize::from(row.key[0])] == "conflicts"));
+    let of_leaving = crate::golden_bytes::leaving::rows().into_iter();
+    rows.extend(
+        of_leaving.filter(|row| {
+            ["site-standing", "site-leave"].contains(&KINDS[usize::from(row.key[0])])
+        }),
+    );
+    let of_joining = crate::golden_bytes::joining::rows().into_iter();
+    rows.extend(
+        of_joining
+            .filter(|row| ["joining", "partner-revoked"].contains(&KINDS[usize::from(row.key[0])])),
+    );
+    let of_trails = crate::golden_bytes::trail_return::rows().into_iter();
+    rows.extend(of_trails.filter(|row| KINDS[usize::from(row.key[0])] == "life-trail"));
     let of_bills = crate::golden_bytes::bills::rows().into_iter();
     rows.extend(of_bills.filter(|row| {
         ["sheet", "usage-gaps", "last-use"].contains(&KINDS[usize::from(row.key[0])])

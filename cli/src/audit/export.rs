@@ -8,6 +8,7 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use izar_admin_types::audit::proof::AuditProofBundle;
+use izar_admin_types::audit::{MissingAuditRecords, is_gap_omitted};
 use izar_cluster::audit::export::{self, AuditExportManifestEntry};
 use izar_cluster::audit::verify::{self, AuditExportVerificationReport, TrailVerificationReport};
 use izar_common::id::Hash;
@@ -42,7 +43,10 @@ pub async fn run(
         .with_context(|| format!("create {name}"))?
         .next()
         .is_none();
-    ensure!(is_empty, "{name} is not empty");
+    ensure!(
+        is_empty,
+        "{name} is not empty; name a new folder, or remove this one if an interrupted export left it"
+    );
 
     let path = globals.listing_path(&format!("/v1/audit/export?{}", period.query_parameters()));
     let body = globals.admin().download(&path).await?.into_data_stream();
@@ -64,7 +68,8 @@ pub async fn run(
             let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
             format!("wrote {records} records to {name}/{trail}.jsonl\n")
         };
-        manifest.trails.iter().map(describe).collect()
+        let written: String = manifest.trails.iter().map(describe).collect();
+        written + &describe_missing(&manifest.missing)
     })
 }
 
@@ -77,8 +82,13 @@ pub fn verify(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::
     show::print(as_json, &report, |report| {
         let mut text = format_report(report);
         if is_intact {
+            let verdict = if report.missing.is_empty() {
+                "intact"
+            } else {
+                "unchanged, but incomplete"
+            };
             text += &format!(
-                "the export of {} UTC is intact\n",
+                "the export of {} UTC is {verdict}\n",
                 show::time(report.created_ms)
             );
             text += &untrusted_key_warning(report.public_key, trusted_key);
@@ -142,17 +152,33 @@ fn format_report(report: &AuditExportVerificationReport) -> String {
         &rows,
     );
     text.extend(report.trails.iter().filter_map(describe_beginning));
+    text.extend(report.trails.iter().flat_map(describe_omitted));
     for TrailVerificationReport { name, faults, .. } in &report.trails {
         text.extend(faults.iter().map(|fault| format!("{name}: {fault}\n")));
     }
-    text
+    text + &describe_missing(&report.missing)
+}
+
+fn describe_missing(missing: &[MissingAuditRecords]) -> String {
+    let describe = |part| format!("the export lacks {part}\n");
+    missing.iter().map(describe).collect()
+}
+
+fn describe_omitted(trail: &TrailVerificationReport) -> impl Iterator<Item = String> {
+    let name = &trail.name;
+    trail.omitted.iter().map(move |(first, last)| {
+        format!(
+            "{name}: records {first} to {last} are also part of another trail, or have expired\n"
+        )
+    })
 }
 
 fn describe_beginning(trail: &TrailVerificationReport) -> Option<String> {
     let name = &trail.name;
     let Some(beginning) = trail.beginning else {
         let first = trail.first;
-        return (first > 1).then(|| {
+        let is_explained = is_gap_omitted(&trail.omitted, 0, first);
+        return (first > 1 && !is_explained).then(|| {
             format!("{name}: the export says nothing about the records before {first}\n")
         });
     };

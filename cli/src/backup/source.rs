@@ -18,6 +18,10 @@ pub async fn read_with_progress<T: Send + 'static>(
     read: impl FnOnce(&str, SiblingFileOpener<'_>) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     ensure!(
+        !file.is_empty(),
+        "the backup's path is empty; name one of the backups that `izar backup list` shows"
+    );
+    ensure!(
         !file.ends_with(tenant::TENANT_BACKUP_EXTENSION),
         "{file} is a tenant's backup, not a cluster's; only `izar tenants restore` reads it"
     );

@@ -1,5 +1,7 @@
 //! `izar backup verify`: reads a backup and the files next to it, and says what they hold and lack.
 
+use std::path::PathBuf;
+
 use anyhow::Context;
 use izar_admin_types::storage::BackupGaps;
 use izar_backup::chain::{BackupChain, SiblingFileOpener};
@@ -8,6 +10,7 @@ use izar_backup::{BackupHeader, erasures, segment};
 use izar_common::id::Hash;
 use serde::Serialize;
 
+use super::peppers::{self, PepperCheck};
 use super::{MasterKeyArgs, coverage, erasure_lists, source};
 use crate::{GlobalArgs, show};
 
@@ -27,6 +30,9 @@ struct VerifiedBackupReport {
     missing_segments: usize,
     deployments: Vec<String>,
     models: Vec<ReferencedModel>,
+    /// Set if peppers were given.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pepper: Option<PepperCheck>,
     #[serde(flatten)]
     coverage: BackupGaps,
 }
@@ -34,9 +40,11 @@ struct VerifiedBackupReport {
 pub(super) async fn run(
     file: &str,
     key: &MasterKeyArgs,
+    pepper_files: &[PathBuf],
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
     let key = key.load()?;
+    let peppers = peppers::load(pepper_files)?;
     let backup_path = file.to_owned();
     let load = move |name: &str, open_sibling: SiblingFileOpener<'_>| {
         let chain = BackupChain::open(open_sibling(name)?, &key, open_sibling)?;
@@ -81,10 +89,14 @@ pub(super) async fn run(
         missing_segments,
         deployments: config.deployments.keys().map(ToString::to_string).collect(),
         models,
+        pepper: (!peppers.is_empty()).then(|| PepperCheck::new(&peppers, config.keys.values())),
         header: loaded.header,
         coverage: loaded.coverage,
     };
     show::print(globals.json, &report, format_report)?;
+    if let Some(check) = &report.pepper {
+        check.ensure_all_work()?;
+    }
     coverage::ensure_complete(&report.coverage)
 }
 
@@ -117,6 +129,9 @@ fn format_report(report: &VerifiedBackupReport) -> String {
     );
     for base in &report.bases {
         out += &format!("inherits from {base}\n");
+    }
+    if let Some(check) = &report.pepper {
+        out += &check.format();
     }
     out += &format_models(&report.models);
     out += &coverage::format_gaps(&report.coverage);

@@ -239,7 +239,7 @@ async fn send_quic_probe(address: SocketAddr) -> std::io::Result<bool> {
 /// Compares the number of GPUs with the expected one.
 fn check_gpu_count(gpu: &GpuConfigCheckReport) -> Option<DoctorFinding> {
     const CHECK_NAME: &str = "gpu count";
-    let fix = "look for the missing GPU with nvidia-smi and dmesg, or correct gpu.expected (docs/gpus.md)";
+    let fix = "look for the missing GPU with nvidia-smi and dmesg, or correct gpu.expected (docs/operating.md#gpus)";
     match (gpu.expected, gpu.found, &gpu.reason) {
         (_, _, Some(reason)) => Some(DoctorFinding::failure(
             CHECK_NAME,

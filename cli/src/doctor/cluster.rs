@@ -12,6 +12,7 @@ use izar_admin_types::{
 use izar_client::admin::AdminClient;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::GpuState;
+use izar_common::health::gpu_settings::GpuSettingWarning;
 use izar_common::id::NodeId;
 use izar_common::seal::PepperRotationSlot;
 use tokio::net::UnixStream;
@@ -90,6 +91,7 @@ async fn run_api_checks(admin: &AdminClient, fix: &str) -> Vec<DoctorFinding> {
     };
     let mut findings = evaluate_status(&status, wall_ms());
     findings.extend(super::alarms::evaluate(&status));
+    findings.extend(evaluate_encrypted_weights(&status));
     findings.extend(super::outages::run_checks(admin, &status.node).await);
     match admin.get::<PeerControllerList>("/v1/peers").await {
         Ok(peers) => findings.extend(
@@ -224,8 +226,11 @@ fn evaluate_status(status: &ControllerStatus, now_ms: u64) -> Vec<DoctorFinding>
     }
     for deployment in status.deployments.iter().filter(|d| d.ready < d.wanted) {
         let found = format!(
-            "{}: {} of {} replicas are ready",
-            deployment.name, deployment.ready, deployment.wanted
+            "{}: {} of {} replicas are ready{}",
+            deployment.name,
+            deployment.serving(),
+            deployment.wanted,
+            show::outdated_note(deployment.serving_outdated)
         );
         findings.push(DoctorFinding::warning(
             "deployment",
@@ -253,6 +258,17 @@ fn evaluate_backup(status: &ControllerStatus, now_ms: u64) -> DoctorFinding {
     } else {
         DoctorFinding::ok(CHECK_NAME, found)
     }
+}
+
+/// The usual backup leaves weights out, and the originals of an encrypted model may be deleted.
+fn evaluate_encrypted_weights(status: &ControllerStatus) -> Option<DoctorFinding> {
+    let models = &status.encrypted_without_backup;
+    let found = format!(
+        "no backup of this site holds the encrypted weights of {}",
+        models.join(", ")
+    );
+    let fix = "keep the original files until izar backup --with-models --to PLACE has run at a site that has the weights";
+    (!models.is_empty()).then(|| DoctorFinding::warning("weights backup", found, fix))
 }
 
 /// Compares another controller with this one, which runs version `own_version`.
@@ -336,7 +352,7 @@ fn evaluate_keys(
 /// Reports GPUs that get less work or none. A quarantined one is a failure, because it stays unused until an operator
 /// releases it.
 fn evaluate_gpus(agent: &NodeId, gpus: &GpuListing) -> Vec<DoctorFinding> {
-    const GPU_FIX_HINT: &str = "izar gpus shows the necessary repair (docs/gpus.md)";
+    const GPU_FIX_HINT: &str = "izar gpus shows the necessary repair (docs/operating.md#gpus)";
     let mut findings = Vec::new();
     for GpuListingRow { view, .. } in gpus.gpus.iter().filter(|gpu| gpu.agent == *agent) {
         let found = format!(
@@ -352,6 +368,37 @@ fn evaluate_gpus(agent: &NodeId, gpus: &GpuListing) -> Vec<DoctorFinding> {
         }
     }
     findings
+}
+
+/// Gives one warning for each setting that some of an agent's GPUs should have changed.
+fn evaluate_gpu_settings(agent: &NodeId, gpus: &GpuListing) -> Vec<DoctorFinding> {
+    let evaluate = |warning: GpuSettingWarning| {
+        let indexes: Vec<String> = gpus
+            .gpus
+            .iter()
+            .filter(|gpu| gpu.agent == *agent && warning.is_reported_by(&gpu.view))
+            .map(|gpu| gpu.view.index.to_string())
+            .collect();
+        if indexes.is_empty() {
+            return None;
+        }
+        let indexes = indexes.join(",");
+        let found = format!("GPU {indexes} of {agent}: {}", warning.as_str());
+        let fix = match warning {
+            GpuSettingWarning::EccOff => {
+                format!("on that server: nvidia-smi -i {indexes} -e 1, then drain and restart it")
+            }
+            GpuSettingWarning::PersistenceModeOff => {
+                "on that server: systemctl start izar-nvidia, or without that unit, nvidia-smi -pm 1 after each boot"
+                    .to_owned()
+            }
+        };
+        Some(DoctorFinding::warning("gpu settings", found, fix))
+    };
+    GpuSettingWarning::ALL
+        .into_iter()
+        .filter_map(evaluate)
+        .collect()
 }
 
 /// Whole days until a time in Unix seconds. Negative if it has passed.
@@ -400,7 +447,7 @@ fn evaluate_agents(agents: &[AgentDetail], gpus: &GpuListing, now_ms: u64) -> Ve
                 .find(|server| server.agent == *name && !server.fault.is_empty())
             {
                 Some(server) => {
-                    let fix = "izar gpus shows the necessary repair (docs/gpus.md); run izar doctor on that server for details";
+                    let fix = "izar gpus shows the necessary repair (docs/operating.md#gpus); run izar doctor on that server for details";
                     DoctorFinding::failure(
                         "agent",
                         format!("{name} gets no work: {}", server.fault),
@@ -443,6 +490,7 @@ fn evaluate_agents(agents: &[AgentDetail], gpus: &GpuListing, now_ms: u64) -> Ve
             [
                 vec![evaluate_agent(agent)],
                 evaluate_gpus(&agent.agent, gpus),
+                evaluate_gpu_settings(&agent.agent, gpus),
             ]
             .concat()
         })
@@ -453,6 +501,7 @@ fn evaluate_agents(agents: &[AgentDetail], gpus: &GpuListing, now_ms: u64) -> Ve
 mod tests {
     use izar_admin_types::ApiKeyView;
     use izar_common::health::MachineStatus;
+    use izar_common::health::gpu::GpuStatus;
 
     use super::super::DoctorVerdict;
     use super::*;
@@ -666,5 +715,41 @@ mod tests {
         assert_eq!(judged(30).verdict, DoctorVerdict::Ok);
         assert_eq!(judged(29).found, "the certificate of a1 expires in 29 days");
         assert_eq!(judged(-1).verdict, DoctorVerdict::Warning);
+    }
+
+    #[test]
+    fn a_setting_is_one_warning_for_all_gpus_of_an_agent() {
+        let row = |agent: &str, index: u32, warnings: &[GpuSettingWarning]| {
+            let id = format!("gpu-{index}").parse().unwrap();
+            GpuListingRow {
+                agent: agent.parse().unwrap(),
+                view: GpuStatus {
+                    reason: GpuSettingWarning::join(warnings.iter().copied()),
+                    ..GpuStatus::new(id, index, GpuState::Healthy)
+                },
+                held: false,
+            }
+        };
+        let listing = GpuListing {
+            gpus: vec![
+                row("a1", 0, &[GpuSettingWarning::PersistenceModeOff]),
+                row("a1", 1, &[]),
+                row("a1", 2, &GpuSettingWarning::ALL),
+                row("a2", 3, &GpuSettingWarning::ALL),
+            ],
+            agents: vec![],
+            remembered: vec![],
+            repairs: vec![],
+        };
+        let findings = evaluate_agents(&[connected_agent()], &listing, 0);
+        assert_eq!(
+            bad(&findings),
+            [("gpu settings", DoctorVerdict::Warning); 2]
+        );
+        assert_eq!(
+            findings[1].found,
+            "GPU 2 of a1: ECC is off, so memory errors go unnoticed"
+        );
+        assert_eq!(findings[2].found, "GPU 0,2 of a1: persistence mode is off");
     }
 }

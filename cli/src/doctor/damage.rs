@@ -12,8 +12,7 @@ use izar_common::scrub::ScrubReport;
 use super::{DoctorFinding, machine};
 use crate::show;
 
-const DAMAGE_FIX_HINT: &str =
-    "check the disk. Izar fetches what another controller has; if this stays, see docs/damage.md";
+const DAMAGE_FIX_HINT: &str = "check the disk. Izar fetches what another controller has; if this stays, see docs/operating.md#damage";
 
 /// Asks a running controller for its damage report.
 pub async fn check_controller(admin: &AdminClient) -> Vec<DoctorFinding> {

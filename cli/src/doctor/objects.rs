@@ -21,7 +21,7 @@ pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
         }
     };
     if let Some(problem) = store.problem {
-        let fix = "repair the store or the [objects] table; see docs/object-store.md";
+        let fix = "repair the store or the [objects] table; see docs/backup.md#object-store";
         return Some(DoctorFinding::failure(CHECK_NAME, problem, fix));
     }
     let url = store.url?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use izar_admin_types::audit::{AuditEvent, AuditRecord};
+use izar_admin_types::audit::{AuditEvent, AuditRecord, is_gap_omitted};
 use izar_admin_types::sites::{AuditRecordRun, SiteAuditSegmentPage};
 use izar_common::blob::Sha256Hasher;
 use izar_common::id::Hash;
@@ -54,6 +54,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
     let seq_range = args.first..=args.last.unwrap_or(u64::MAX);
     let mut trails = BTreeMap::new();
     let mut conflicts = Vec::new();
+    let mut missing = Vec::new();
     let mut next = Some(0);
     while let Some(from) = next {
         let page: SiteAuditSegmentPage = globals
@@ -61,7 +62,9 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
             .get(&globals.listing_path(&format!("/v1/sites/audit?from={from}")))
             .await?;
         next = page.next;
+        missing = page.missing;
         for AuditRecordRun { life, lines } in page.runs {
+            let omitted = life.as_ref().and_then(|life| page.omitted.get(life));
             for line in lines.split_inclusive('\n') {
                 let record: AuditRecord =
                     serde_json::from_str(line).context("read an audit record")?;
@@ -76,7 +79,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
                         args.export.as_deref(),
                     )?),
                 };
-                trail.add(record.seq, line)?;
+                trail.add(record.seq, line, omitted.map_or(&[], Vec::as_slice))?;
                 if matches!(record.what, AuditEvent::Conflict { .. }) {
                     conflicts.push(record);
                 }
@@ -93,8 +96,13 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
     }
     show::print(
         globals.json,
-        &json!({"trails": trails, "conflicts": conflicts}),
-        |_| format_trails(&trails, &conflicts),
+        &json!({"trails": trails, "conflicts": conflicts, "missing": missing}),
+        |_| {
+            let lacks = missing
+                .iter()
+                .map(|part| format!("this site lacks {part}\n"));
+            format_trails(&trails, &conflicts) + &lacks.collect::<String>()
+        },
     )?;
     ensure!(
         trails.iter().all(|trail| trail.gaps == 0),
@@ -127,8 +135,9 @@ impl SiteAuditTrailVerifier {
         })
     }
 
-    fn add(&mut self, seq: u64, line: &str) -> anyhow::Result<()> {
-        self.summary.gaps += u64::from(seq != self.summary.last + 1);
+    fn add(&mut self, seq: u64, line: &str, omitted: &[(u64, u64)]) -> anyhow::Result<()> {
+        let last = self.summary.last;
+        self.summary.gaps += u64::from(seq != last + 1 && !is_gap_omitted(omitted, last, seq));
         self.summary.last = seq;
         self.hasher.update(line.as_bytes());
         self.export_file

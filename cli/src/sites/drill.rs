@@ -12,6 +12,7 @@ use clap::Args;
 use futures_util::future;
 use izar_admin_types::access::AdminIdentity;
 use izar_admin_types::sites::{MAX_DRILL_DURATION_S, SiteDigestComparison, SitesOverview};
+use izar_admin_types::survival::SurvivalVerdict;
 use izar_admin_types::{MAX_RETAINED_CLOSED_TURNS, TurnList};
 use izar_client::admin::AdminClient;
 use izar_client::generator::client::{
@@ -34,6 +35,8 @@ const DRILL_WARM_UP_DURATION: Duration = Duration::from_secs(2);
 const DRILL_REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// Longest wait for an answer, and for the sites to agree.
 const DRILL_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait for lacks to pass, such as those of a site that has just been started again.
+const DRILL_LACKS_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Several rounds of comparisons at the default `compare_s`.
 const DRILL_ROW_REPAIR_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -74,6 +77,8 @@ struct SiteDrillReport {
     converged_ms: Option<u64>,
     /// Answered requests without any record here in the end.
     lost: usize,
+    /// Whether each site could carry on alone, just before the fault. The load itself tries only one model and key.
+    alone: Vec<SurvivalVerdict>,
     passed: bool,
 }
 
@@ -95,6 +100,7 @@ pub async fn run(args: SiteDrillArgs, globals: &GlobalArgs) -> anyhow::Result<()
         return run_lost_row_drill(&admin, globals).await;
     }
     let (endpoint_count, targets) = resolve_load_targets(&args.target, globals).await?;
+    let alone = fetch_settled_verdicts(&admin).await?;
     let results = RefCell::default();
     let is_over = Cell::new(false);
 
@@ -164,11 +170,28 @@ pub async fn run(args: SiteDrillArgs, globals: &GlobalArgs) -> anyhow::Result<()
             .unwrap_or(0),
         converged_ms: converged.map(ms),
         lost,
-        passed: failed + different + lost == 0 && converged.is_some(),
+        passed: failed + different + lost == 0
+            && converged.is_some()
+            && alone.iter().all(SurvivalVerdict::is_reliable),
+        alone,
     };
     show::print(globals.json, &report, format_report)?;
     ensure!(report.passed, "the drill failed");
     Ok(())
+}
+
+/// Whether each site could carry on alone. Waits briefly for both answers to become yes.
+async fn fetch_settled_verdicts(admin: &AdminClient) -> anyhow::Result<Vec<SurvivalVerdict>> {
+    let began = Instant::now();
+    loop {
+        let SitesOverview { alone, .. } = admin.get("/v1/sites").await?;
+        if alone.iter().all(SurvivalVerdict::is_reliable)
+            || began.elapsed() > DRILL_LACKS_WAIT_TIMEOUT
+        {
+            return Ok(alone);
+        }
+        sleep(Duration::from_millis(500)).await;
+    }
 }
 
 /// Returns the number of endpoints, and the endpoints with the request to send.
@@ -370,6 +393,9 @@ fn format_report(report: &SiteDrillReport) -> String {
     let converged = report.converged_ms.map_or("never".to_owned(), |ms| {
         format!("{ms} ms after the fault ended")
     });
+    let alone = report.alone.iter();
+    let alone = alone.map(|verdict| format!("alone           {}\n", verdict.summary()));
+    let alone: String = alone.collect();
     format!(
         "Disaster recovery drill: {}\n\n\
          time            {} UTC\n\
@@ -380,7 +406,7 @@ fn format_report(report: &SiteDrillReport) -> String {
          recovery time   {longest_wait_ms} ms (longest wait for a token; {usual_wait_ms} ms before the fault)\n\
          recovery point  {at_risk_ms} ms (answered requests that only {partner} had on record: {at_risk})\n\
          digests equal   {converged}\n\
-         records lost    {lost}\n",
+         records lost    {lost}\n{alone}",
         if report.passed { "PASSED" } else { "FAILED" },
         show::time(report.fault_ms),
     )

@@ -222,6 +222,7 @@ impl ResolvesClientCert for ReloadableFromFiles<TlsKeypair> {
 /// The trusted CAs.
 pub(super) struct TrustedCas {
     pub(super) roots: SharedRootStore,
+    pub(super) certificates: Vec<CertificateDer<'static>>,
     /// When the first of them expires, in Unix seconds.
     pub(super) expires: i64,
 }
@@ -231,9 +232,11 @@ impl TrustedCas {
         let [ca] = paths else {
             unreachable!("trust has one path")
         };
+        let certificates = read_certs(ca)?;
         Ok(Self {
             roots: Arc::new(read_roots(ca)?),
-            expires: earliest_expiry(&read_certs(ca)?),
+            expires: earliest_expiry(&certificates),
+            certificates,
         })
     }
 }

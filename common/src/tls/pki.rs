@@ -14,7 +14,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
 use crate::durable::{self, NewFileReadAccess};
-use crate::id::{ClusterId, NodeIdentity};
+use crate::id::{ClusterId, Hash, NodeIdentity};
 use crate::seal::{create_private, read_private};
 
 const CA_VALIDITY_DAYS: i64 = 3650;
@@ -45,7 +45,7 @@ pub fn init(dir: &Path, cluster: &ClusterId) -> anyhow::Result<()> {
     );
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate().context("make the CA's key")?;
+    let key = generate_key().context("make the CA's key")?;
     let cert = params
         .self_signed(&key)
         .context("sign the CA's certificate")?;
@@ -112,6 +112,22 @@ pub fn issue_server(dir: &Path, name: &str, hosts: &[String], out: &Path) -> any
     CertificateAuthority::load(dir)?.sign(params, name, out)
 }
 
+/// The [`fingerprint`] of the first certificate in a PEM file.
+pub fn read_fingerprint(path: &Path) -> anyhow::Result<String> {
+    Ok(fingerprint(&super::files::read_certs(path)?[0]))
+}
+
+/// The SHA-256 of a certificate in DER, as `openssl x509 -fingerprint -sha256` prints it: `AB:CD:…`.
+pub fn fingerprint(certificate: &[u8]) -> String {
+    let bytes = Hash::of(certificate).0;
+    bytes.map(|byte| format!("{byte:02X}")).join(":")
+}
+
+/// Makes a P-256 key. rcgen's default is P-384, which makes every handshake slower.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
 /// Parameters that all certificates share. They are valid from 24 hours ago, since clocks differ.
 /// The start is exact to the second: among a node's certificates, the one that starts later is the
 /// newer one, and revocations depend on that.
@@ -168,7 +184,7 @@ impl CertificateAuthority {
     fn sign(&self, mut params: CertificateParams, name: &str, out: &Path) -> anyhow::Result<()> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().context("make a key")?;
+        let key = generate_key().context("make a key")?;
         let cert = params
             .signed_by(&key, &self.issuer)
             .context("sign a certificate")?;
@@ -201,4 +217,22 @@ fn replace_file(path: &Path, content: &[u8]) -> anyhow::Result<()> {
         NewFileReadAccess::Any
     };
     durable::write(path, content, permission).with_context(|| format!("write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_keys_are_p256() {
+        let folder = tempfile::tempdir().unwrap();
+        let dir = folder.path();
+        init(dir, &"test".parse().unwrap()).unwrap();
+        issue_server(dir, "api", &["localhost".to_owned()], dir).unwrap();
+        for name in ["ca.key", "api.key"] {
+            let pem = std::fs::read_to_string(dir.join(name)).unwrap();
+            let key = KeyPair::from_pem(&pem).unwrap();
+            assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256, "{name}");
+        }
+    }
 }

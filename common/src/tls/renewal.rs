@@ -8,8 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::ensure;
+use rustls::RootCertStore;
 use tokio::sync::Notify;
 
+use super::verify::check_own_chain;
 use super::{ApiTls, NodeTls};
 use crate::{clock, events};
 
@@ -62,6 +64,22 @@ impl DaemonCertificates {
         }
         self.renewed.notify_one();
         Ok(())
+    }
+
+    /// The cluster's CA that issued the API's current certificate, in DER. `None` if another CA did.
+    pub fn api_issuer(&self) -> Option<Vec<u8>> {
+        let keypair = self.api.as_ref()?.keypair.get();
+        let trusted_cas = self.node.trusted_cas.get();
+        // There are two while one replaces the other.
+        for ca in &trusted_cas.certificates {
+            let mut roots = RootCertStore::empty();
+            if roots.add(ca.clone()).is_ok()
+                && check_own_chain(&keypair.certified_key.cert, &roots).is_ok()
+            {
+                return Some(ca.to_vec());
+            }
+        }
+        None
     }
 
     /// Warns about certificates that expire soon: at once, every day, and after a reload. Runs
@@ -146,6 +164,23 @@ mod tests {
         assert!(
             days[0] > 800 && days[1] > 3_600 && days[2] > 800,
             "{days:?}"
+        );
+    }
+
+    #[test]
+    fn the_issuer_of_the_apis_certificate_is_found_among_the_clusters_cas() {
+        use super::super::pki::{fingerprint, read_fingerprint};
+        let [old, new] = [Pki::new("dev"), Pki::new("dev")];
+        let node = old.node("izar://dev/local/controller/c1");
+        let certificates = DaemonCertificates::new(node, Some(new.api()));
+        assert_eq!(certificates.api_issuer(), None);
+
+        let both = [&old, &new].map(|pki| std::fs::read(pki.path("ca.pem")).unwrap());
+        std::fs::write(old.path("ca.pem"), both.concat()).unwrap();
+        certificates.reload().unwrap();
+        assert_eq!(
+            fingerprint(&certificates.api_issuer().unwrap()),
+            read_fingerprint(&new.path("ca.pem")).unwrap()
         );
     }
 

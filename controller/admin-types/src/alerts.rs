@@ -112,6 +112,7 @@ pub enum ControllerAlarm {
     StorageRefused,
     PartnerLifeUnconfirmed,
     ForeignBackups,
+    SiteNotSelfSufficient,
 }
 
 impl ControllerAlarm {
@@ -130,6 +131,7 @@ impl ControllerAlarm {
             Self::StorageRefused => "no_room",
             Self::PartnerLifeUnconfirmed => "partner_life",
             Self::ForeignBackups => "foreign_backups",
+            Self::SiteNotSelfSufficient => "site_lacks",
         }
     }
 }

@@ -4,11 +4,13 @@ pub mod cef;
 pub mod differences;
 pub mod proof;
 
+use std::fmt;
 use std::net::IpAddr;
 
-use izar_common::id::TurnId;
+use izar_common::id::{SiteId, TurnId};
 use izar_state::audit::acts::AdminCallAuditRecord;
 pub use izar_state::audit::{AuditEvent, AuditRecord, AuditTrailPosition, LegalHold};
+use izar_state::calendar;
 pub use izar_state::turns::facts::RequestRoutingFacts;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -101,6 +103,44 @@ pub struct AuditedTurnTexts {
     pub answers: Vec<String>,
 }
 
+/// Records of one life that are known to have been written, and that a site lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MissingAuditRecords {
+    /// The site that wrote them, if a record names it.
+    pub site: Option<SiteId>,
+    /// `None` for whatever a new or restored site has not heard of yet.
+    pub life: Option<String>,
+    /// The first and the last number; `None` if they are unknown.
+    pub range: Option<(u64, u64)>,
+}
+
+impl fmt::Display for MissingAuditRecords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(life) = &self.life else {
+            return write!(
+                f,
+                "any records that only the other site has, because this one has not caught up with it"
+            );
+        };
+        match self.range {
+            Some((first, last)) => write!(f, "records {first} to {last} of ")?,
+            None => write!(f, "an unknown number of records of ")?,
+        }
+        match &self.site {
+            Some(site) => write!(f, "{site}.{life}"),
+            None => write!(f, "life {life}"),
+        }
+    }
+}
+
+/// Whether one of the `omitted` ranges has all numbers between two records of a copy. They have expired, or are in
+/// another life's trail.
+pub fn is_gap_omitted(omitted: &[(u64, u64)], before: u64, after: u64) -> bool {
+    let covers =
+        |&(first, last): &(u64, u64)| first.saturating_sub(1) <= before && after - 1 <= last;
+    before < after && omitted.iter().any(covers)
+}
+
 impl AuditSearchEntry {
     /// The project that made the request, or that was changed.
     pub fn any_project(&self) -> Option<String> {
@@ -117,6 +157,9 @@ impl AuditSearchEntry {
                 .summary
                 .replacen(" prompt tokens", " tokens reserved for the prompt", 1);
         }
+        if matches!(self.event.as_str(), "site_loss" | "site_leave") {
+            return with_readable_times(&self.summary);
+        }
         match differences::describe_differences(&self.differences).as_str() {
             "" => self.summary.clone(),
             changed => format!("{}: {changed}", self.summary),
@@ -130,4 +173,21 @@ impl AuditSearchPage {
         let last = self.records.last().filter(|_| self.is_full);
         last.map(|last| last.position)
     }
+}
+
+/// Rewrites the fields of a summary that are Unix milliseconds: `from_ms 0` becomes `from 1970-01-01T00:00:00Z`.
+fn with_readable_times(summary: &str) -> String {
+    const SEPARATOR: &str = "_ms ";
+    let mut parts = summary.split(SEPARATOR);
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        // A number at the very end was cut off.
+        let end = part.find(|c: char| !c.is_ascii_digit()).unwrap_or(0);
+        let (digits, rest) = part.split_at(end);
+        text += &match digits.parse() {
+            Ok(ms) => format!(" {}{rest}", calendar::format_time(ms)),
+            Err(_) => format!("{SEPARATOR}{part}"),
+        };
+    }
+    text
 }

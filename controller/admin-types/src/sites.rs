@@ -1,5 +1,7 @@
 //! The two sites, and pages of their audit trails.
 
+use std::collections::BTreeMap;
+
 use izar_common::id::{ApiKeyId, SiteId};
 use izar_state::audit;
 pub use izar_state::sites::feed::ReplicationBacklog;
@@ -17,6 +19,14 @@ pub struct SitesOverview {
     pub partner: Option<PartnerSiteReport>,
     /// The status of one of the partner's controllers, with its agents and deployments.
     pub partner_status: Option<crate::ControllerStatus>,
+    #[serde(flatten)]
+    pub standing: crate::site_standing::SiteStandingReport,
+    /// Whether each site could carry on alone, this one first. Empty without a partner.
+    #[serde(default)]
+    pub alone: Vec<crate::survival::SurvivalVerdict>,
+    /// The names of all accepted lacks, also of those that are over.
+    #[serde(default)]
+    pub accepted_lacks: Vec<String>,
 }
 
 /// This site's view of its partner.
@@ -31,6 +41,9 @@ pub struct PartnerSiteReport {
     pub catching_up: bool,
     /// Turns wait for the partner if their project asks for that.
     pub synchronous: bool,
+    /// The partner has never caught up with this site, so no turn waits for it, not even a strict one.
+    #[serde(default)]
+    pub joining: bool,
     /// What the partner lacks.
     pub outgoing: ReplicationBacklog,
     /// What this site lacks; `None` without any contact since this controller started.
@@ -60,13 +73,19 @@ pub struct SiteAuditSegmentPage {
     pub runs: Vec<AuditRecordRun>,
     /// The value of `from` for the next page, if there is one.
     pub next: Option<u64>,
+    /// By life, the ranges of records that were not copied because they have expired, or are in another life's trail.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub omitted: BTreeMap<String, Vec<(u64, u64)>>,
+    /// The records that the other site has announced, and that have not arrived.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<crate::audit::MissingAuditRecords>,
 }
 
 /// Consecutive records of one trail.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "admin_types.sites.Run")]
 pub struct AuditRecordRun {
-    /// The partner's life that wrote them; `None` for this site's own.
+    /// The life that wrote them, if they are copies; `None` for this site's own.
     pub life: Option<String>,
     /// One line of JSON for each, exactly as it was written.
     pub lines: String,

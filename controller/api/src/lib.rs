@@ -16,6 +16,7 @@ mod routes;
 mod schema;
 mod server;
 mod signed;
+mod site_admission;
 mod spans;
 mod tools;
 mod user_field;

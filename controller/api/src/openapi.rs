@@ -529,7 +529,8 @@ mod tests {
         serde_json::from_slice(&write_document(&route_docs(), json!({}))).unwrap()
     }
 
-    /// The paths in the sources of the gateway. Those of the form `/v1/models/` are only prefixes.
+    /// The paths in the sources of the gateway. Those of the form `/v1/models/` are only prefixes, and a redirect leads
+    /// to another crate's route.
     fn routes(source: &Path, found: &mut BTreeSet<String>) {
         let name = source.file_name().unwrap().to_string_lossy();
         if name.starts_with("tests") {
@@ -545,7 +546,7 @@ mod tests {
         let (code, _) = text.split_once("#[cfg(test)]").unwrap_or((&text, ""));
         let code = code
             .lines()
-            .filter(|line| !line.trim_start().starts_with("//"));
+            .filter(|line| !line.trim_start().starts_with("//") && !line.contains("Redirect::"));
         for line in code {
             let texts = line.split('"').skip(1).step_by(2);
             let paths = texts.filter(|text| text.len() > 1 && text.starts_with('/'));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Redirect};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use bytes::Bytes;
@@ -24,7 +25,7 @@ use izar_inference::{InferenceHandles, auth};
 use izar_state::access::policy::ApiOperationScope;
 use serde_json::Value;
 
-use crate::{ApiServerDeps, anthropic, ollama, openai, openapi, signed, spans};
+use crate::{ApiServerDeps, anthropic, ollama, openai, openapi, signed, site_admission, spans};
 
 /// How long `/readyz` tries to catch up before it checks a key. A controller that lags must still be
 /// able to say so.
@@ -94,6 +95,13 @@ pub fn router(handles: &InferenceHandles, server_deps: &ApiServerDeps) -> Router
         );
     }
     let mut router = with_fallbacks(router.with_state(gateway.clone()));
+    router = router.layer(axum::middleware::from_fn_with_state(
+        (
+            handles.site_gate.clone(),
+            retryable_error_response as site_admission::RefusalWriter,
+        ),
+        site_admission::admit_request,
+    ));
     if traces.is_enabled() {
         router = router.layer(axum::middleware::from_fn_with_state(
             (handles.turns.clone(), traces.clone()),
@@ -165,6 +173,17 @@ pub fn dialect_error_response(metric_labels: RequestMetricLabels, error: &Error)
     }
 }
 
+/// Like [`dialect_error_response`], for a request that has had no effect.
+fn retryable_error_response(dialect_name: &str, error: &Error) -> Response<Body> {
+    match DIALECTS
+        .iter()
+        .find(|dialect| dialect.name() == dialect_name)
+    {
+        Some(dialect) => dialect.error_response(error, true),
+        None => write_error(error),
+    }
+}
+
 /// Like [`dialect_error_response`], but also for the admin API, whose clients expect `error` to be a string.
 pub fn front_error_response(metric_labels: RequestMetricLabels, error: &Error) -> Response<Body> {
     let mut response = dialect_error_response(metric_labels, error);
@@ -175,20 +194,27 @@ pub fn front_error_response(metric_labels: RequestMetricLabels, error: &Error) -
     response
 }
 
-/// Adds error responses for paths and methods that have no route.
+/// Adds error responses for paths and methods that have no route. A browser at the bare address is sent to the console.
 pub fn with_fallbacks(router: Router) -> Router {
     let shorten = |uri: &Uri| uri.path().chars().take(200).collect();
     let refuse = |uri: &Uri, error: &Error| dialect_error_response(metric_label(uri.path()), error);
     router
-        .fallback(move |method: Method, uri: Uri| async move {
-            refuse(
-                &uri,
-                &Error::UnknownRoute {
-                    method: method.to_string(),
-                    path: shorten(&uri),
-                },
-            )
-        })
+        .fallback(
+            move |method: Method, uri: Uri, headers: HeaderMap| async move {
+                let is_read = method == Method::GET || method == Method::HEAD;
+                if is_read && uri.path() == "/" && accepts_html(&headers) {
+                    let vary = [(header::VARY, "accept")];
+                    return (vary, Redirect::temporary("/console")).into_response();
+                }
+                refuse(
+                    &uri,
+                    &Error::UnknownRoute {
+                        method: method.to_string(),
+                        path: shorten(&uri),
+                    },
+                )
+            },
+        )
         .method_not_allowed_fallback(move |method: Method, uri: Uri| async move {
             refuse(
                 &uri,
@@ -198,6 +224,21 @@ pub fn with_fallbacks(router: Router) -> Router {
                 },
             )
         })
+}
+
+/// Whether a client asks for HTML by name, as browsers do. Programs send `*/*`.
+fn accepts_html(headers: &HeaderMap) -> bool {
+    let is_refusal = |parameter: &str| {
+        let weight = parameter.strip_prefix("q=");
+        weight.is_some_and(|weight| weight.parse::<f32>() == Ok(0.0))
+    };
+    let lines = headers.get_all(header::ACCEPT).iter();
+    let lines = lines.filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).any(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media_type = parts.next().unwrap_or_default();
+        media_type.eq_ignore_ascii_case("text/html") && !parts.any(is_refusal)
+    })
 }
 
 /// Writes an error that belongs to no dialect, in the form that most clients know.

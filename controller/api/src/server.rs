@@ -126,7 +126,7 @@ impl ApiServer {
         let acceptor = ConnectionAcceptor::new(
             self.front.clone(),
             self.proxies.clone(),
-            self.health.watch_draining(),
+            self.health.watch_shedding(),
             stop.clone(),
             abort.clone(),
         );
@@ -150,7 +150,14 @@ impl ApiServer {
                 log::error!(error:%; "cannot read the address of the plaintext listener")
             }
         }
-        let dispatch_task = self.inference.clone().run_background_loops();
+        let loops = self.inference.clone().run_background_loops();
+        let health = self.health.clone();
+        let dispatch_task = async move {
+            tokio::select! {
+                _ = loops => {}
+                () = health.follow_shedding() => {}
+            }
+        };
         let dispatch_task = tokio::spawn(tasks::process_critical(
             "dispatch",
             abort.clone().run_until_cancelled_owned(dispatch_task),

@@ -23,6 +23,7 @@ use izar_inference::admit::images::{all_attachments, attachment_item_id};
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::contexts::{ConversationStore, PastTurn};
 use izar_inference::error::Error;
+use izar_inference::file_access::FileUse;
 use izar_inference::input::Prompt;
 use izar_inference::items::ProjectItemStore;
 use izar_inference::memory::{BODY_COPIES_IN_MEMORY, MemoryReservation};
@@ -264,6 +265,8 @@ async fn export_image(
         )
     })?;
     let item = deps.items.find(&request.caller.project.id, id, |_| true)?;
+    deps.items
+        .check_file_access(&request.caller, &item, FileUse::Input)?;
     memory.grow_for_file(BODY_COPIES_IN_MEMORY * item.bytes as usize)?;
     let file = deps.items.read_content(&item).await?;
     let media_type = check_start(&file).unwrap_or("application/octet-stream");

@@ -190,6 +190,11 @@ pub fn propose_pending(
     })
 }
 
+/// Whether a restore has left erasures that this controller has not proposed yet.
+pub fn has_pending(data_dir: &Path) -> bool {
+    data_dir.join(PENDING_ERASURES_FILE).exists()
+}
+
 /// The feature level that the pending erasures of a restore need. [`propose_pending`] reports a list that cannot be
 /// read.
 pub fn pending_level(data_dir: &Path) -> Option<u16> {

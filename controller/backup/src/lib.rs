@@ -35,6 +35,7 @@ mod inventory;
 pub mod lineage;
 pub mod load;
 mod models;
+pub mod project;
 pub mod receipt;
 pub mod restore;
 mod sealed_records;

@@ -9,6 +9,7 @@ pub mod export;
 pub mod fetch;
 mod history;
 pub mod index;
+pub mod missing;
 pub mod proof;
 mod refusals;
 pub mod search;
@@ -122,7 +123,7 @@ impl AuditTrail {
     pub async fn run(self, settings: AuditSettings, problems: ProblemRegistry) {
         let forward = async {
             if let Some(syslog) = &settings.syslog {
-                syslog::forward(syslog, &self.0.raft, &self.indexes(), &problems).await;
+                syslog::forward(syslog, &self.0.raft, &problems).await;
             }
         };
         let record_calls = async {

@@ -3,8 +3,9 @@
 //!
 //! Any controller can receive a request for any model, and agents fetch files from whichever controller they reach, so
 //! every controller has the same files. Missing files come from the other controllers, or else from the other site;
-//! weights cross that link only once they are deployed here. Tokenizers have a fetch queue of their own, so that
-//! requests do not wait for another model's gigabytes of weights. The files of removed models are deleted (`sweep`).
+//! weights cross that link only if they are deployed here, or after those, as a deployment's previous revision.
+//! Tokenizers have a fetch queue of their own, so that requests do not wait for another model's gigabytes of weights.
+//! The files of removed models are deleted (`sweep`).
 //!
 //! With an object store, controllers copy only tokenizers from each other. Whoever has the weights moves them to that
 //! store.
@@ -12,7 +13,7 @@
 mod fetch_queue;
 pub mod sweep;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use izar_common::blob;
 use izar_common::id::{Hash, NodeId, NodeRole};
-use izar_common::manifest::ManifestFileEntry;
+use izar_common::manifest::{ManifestFileEntry, ModelManifest};
 use izar_common::quic::{self, ConnectionProfile, QuicEndpoint};
 use izar_common::tasks::{self, spawn_blocking};
 use izar_state::ReplicatedConfig;
@@ -207,13 +208,20 @@ impl ModelCatalog {
             self.sync_models(kind, &current, &mut queue);
             match queue.next_action(Instant::now()) {
                 NextModelFetchAction::Fetch { revision, file } => {
-                    let is_needed = kind == ModelFetchQueueKind::Tokenizer
-                        || current
-                            .deployments
-                            .values()
-                            .any(|deployment| deployment.uses_revision(revision));
-                    self.fetch_next_file(kind, &mut queue, revision, &file, is_needed)
-                        .await
+                    let deployed = deployed_revisions(&current);
+                    let is_urgent =
+                        kind == ModelFetchQueueKind::Tokenizer || deployed.contains(&revision);
+                    let is_previous = !is_urgent
+                        && !deployed.iter().any(|other| queue.is_under_way(other))
+                        && self.is_previous_revision(&current, revision);
+                    let is_needed = is_urgent || is_previous;
+                    // A copy can take hours, and must not hold up a new deployment. It continues later.
+                    let is_overtaken =
+                        |new: &Arc<ReplicatedConfig>| !deployed_revisions(new).is_subset(&deployed);
+                    tokio::select! {
+                        () = self.fetch_next_file(kind, &mut queue, revision, &file, is_needed) => {}
+                        true = async { config.wait_for(is_overtaken).await.is_ok() }, if is_previous => {}
+                    }
                 }
                 NextModelFetchAction::WaitUntil(when) => {
                     tokio::select! {
@@ -232,6 +240,11 @@ impl ModelCatalog {
                 }
             }
         }
+    }
+
+    fn is_previous_revision(&self, config: &ReplicatedConfig, revision: Hash) -> bool {
+        let partner = self.0.partner.as_ref();
+        partner.is_some_and(|link| link.previous_revisions(config).contains(&revision))
     }
 
     /// Adds newly registered models and drops removed ones.
@@ -448,6 +461,19 @@ impl ModelCatalog {
             .insert(revision, Arc::new(tokenizer));
         Ok(())
     }
+}
+
+/// Whether a controller has a whole model, on its disk or in the object store. Blocks on disk I/O.
+pub fn has_all_files(store: &blob::BlobStore, manifest: &ModelManifest) -> bool {
+    let mut files = manifest.all_files();
+    files.all(|file| store.has(&file.hash) || store.is_remote(&file.hash))
+}
+
+/// The revisions that this site's deployments run, or would run if their last change had started.
+fn deployed_revisions(config: &ReplicatedConfig) -> BTreeSet<Hash> {
+    let running = config.deployments.values();
+    let deployments = running.chain(config.reverted_deployments.values());
+    deployments.flat_map(|one| one.revisions()).collect()
 }
 
 #[cfg(test)]

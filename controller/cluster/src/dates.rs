@@ -133,7 +133,7 @@ impl SiteClockTracker {
                 .site_clock_problem()
                 .or_else(|| self.own_clock_problem());
             if let Some(problem) = trouble.as_deref().filter(|_| !had_trouble) {
-                log::error!(problem; "a clock cannot be trusted; see docs/clocks.md");
+                log::error!(problem; "a clock cannot be trusted; see docs/operating.md#clocks");
             }
             had_trouble = trouble.is_some();
         }

@@ -44,7 +44,8 @@ impl GuardServiceClient {
             .then(|| outbound::load_tls(&settings.ca))
             .transpose()?;
         let key = settings.api_key_file.as_deref().map(|file| {
-            HeaderValue::try_from(outbound::read_secret(file)?)
+            // As text, a header value must be ASCII.
+            HeaderValue::from_bytes(outbound::read_secret(file)?.as_bytes())
                 .context("api_key_file must have one line")
         });
         Ok(Self {
@@ -88,5 +89,24 @@ impl GuardServiceClient {
         izar_http::read_body(response.into_body(), max_bytes)
             .await
             .context("its reply is too long or incomplete")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_any_one_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let settings = serde_json::json!({"url": "http://127.0.0.1", "api_key_file": file.path()});
+        let settings: Settings = serde_json::from_value(settings).unwrap();
+
+        std::fs::write(file.path(), "密钥\n").unwrap();
+        let client = GuardServiceClient::new(&settings).unwrap();
+        assert_eq!(client.api_key.unwrap(), "密钥");
+
+        std::fs::write(file.path(), "two\nlines\n").unwrap();
+        assert!(GuardServiceClient::new(&settings).is_err());
     }
 }

@@ -6,10 +6,12 @@
 //! A text that is sealed through the KMS carries its wrapped key, as in Kubernetes' KMS v2. Nothing else
 //! has to be stored, replicated or backed up.
 
+mod cross_check;
 mod health;
 pub mod pkcs11;
+mod stored_labels;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -25,14 +27,17 @@ use izar_state::{ReplicatedState, Tenant};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 
 use crate::outbound;
 use crate::problems::ProblemRegistry;
+pub use cross_check::KmsKeySample;
 use pkcs11::{Pkcs11Operation, Pkcs11Request, Pkcs11Response};
 
 /// How long a call may take, including its wait for earlier ones.
 const KMS_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a call looks whether another controller on this machine has finished with the token.
+const TOKEN_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a tenant's data key is used before the KMS is asked again. Removing a key from the KMS takes
 /// effect within this time.
 const DATA_KEY_CACHE_TTL: Duration = Duration::from_secs(600);
@@ -66,6 +71,11 @@ struct KeyringShared {
     problems: ProblemRegistry,
     /// One call at a time, so that requests which need the same key ask for it once.
     call_permit: Semaphore,
+    /// A call of the `cross_check` holds this alone, and other calls share it. Time limits begin once it is held, so
+    /// neither kind times out because of the other.
+    cross_check_gate: RwLock<()>,
+    /// Lets one check at a time wait at that gate. The others then find its result.
+    cross_check_permit: Semaphore,
     cache: Mutex<KmsKeyCache>,
 }
 
@@ -76,8 +86,11 @@ struct KmsKeyCache {
     unwrapped: HashMap<WrappedKey, CachedDataKey>,
     /// A PIN that was refused. An HSM locks its user out after a few attempts.
     wrong_pin: Option<String>,
-    /// Why keys have failed at their last use, by label.
-    failures: BTreeMap<String, String>,
+    /// By label.
+    failures: BTreeMap<String, health::KmsKeyFailures>,
+    cross_check: cross_check::KmsCrossCheckCache,
+    /// The labels of the keys that wrap stored data, as far as they were found.
+    stored_labels: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -142,6 +155,8 @@ impl Keyring {
             kms,
             problems,
             call_permit: Semaphore::new(1),
+            cross_check_gate: RwLock::new(()),
+            cross_check_permit: Semaphore::new(1),
             cache: Mutex::default(),
         }))
     }
@@ -151,7 +166,7 @@ impl Keyring {
         let key = DataKey::generate();
         let wrapped = match &self.0.kms {
             Some((settings, _)) => {
-                self.call_and_record(&settings.key, self.wrap(&settings.key, &key))
+                self.call_and_record(&settings.key, None, self.wrap(&settings.key, &key))
                     .await?
             }
             None => WrappedKey {
@@ -166,7 +181,7 @@ impl Keyring {
     pub async fn open_model_key(&self, wrapped: &WrappedKey) -> Result<DataKey, Error> {
         match &wrapped.kms_key {
             Some(label) => {
-                self.call_and_record(label, self.unwrap(label, &wrapped.bytes))
+                self.call_and_record(label, Some(wrapped), self.unwrap(label, &wrapped.bytes))
                     .await
             }
             None => {
@@ -179,6 +194,7 @@ impl Keyring {
 
     /// Checks that a key in the KMS works now.
     pub async fn check_key(&self, label: &str) -> Result<(), Error> {
+        let _gate = self.0.cross_check_gate.read().await;
         self.call_with_timeout(label, async {
             let wrapped = self.wrap(label, &DataKey::generate()).await?;
             self.unwrap(label, &wrapped.bytes).await.map(drop)
@@ -200,6 +216,8 @@ impl Keyring {
             // The label may have another key by now.
             self.cache().current.remove(label);
         })?;
+        // The tenant may get another key before a scan finds this text.
+        self.cache().stored_labels.insert(label.clone());
         let sealed = key.cipher().derive_for_tenant(&tenant.id).seal(aad, plain);
         Ok([
             &[KMS_ENVELOPE_MARKER][..],
@@ -255,7 +273,7 @@ impl Keyring {
         if let Some(wrapped) = lookup() {
             return Ok(wrapped);
         }
-        self.call_and_record(label, async {
+        self.call_and_record(label, None, async {
             if let Some(wrapped) = lookup() {
                 return Ok(wrapped);
             }
@@ -276,7 +294,7 @@ impl Keyring {
         if let Some(key) = lookup() {
             return Ok(key);
         }
-        self.call_and_record(label, async {
+        self.call_and_record(label, Some(wrapped), async {
             if let Some(key) = lookup() {
                 return Ok(key);
             }
@@ -295,18 +313,21 @@ impl Keyring {
         .await
     }
 
-    /// Like `call_with_timeout`, and records the result for operators.
+    /// Like `call_with_timeout`, and records the result for operators. `wrapped` is the key that it unwraps.
     async fn call_and_record<T>(
         &self,
         label: &str,
+        wrapped: Option<&WrappedKey>,
         call: impl Future<Output = anyhow::Result<T>>,
     ) -> Result<T, Error> {
+        let _gate = self.0.cross_check_gate.read().await;
         let result = self.call_with_timeout(label, call).await;
-        self.record_result(label, result.as_ref().err());
+        let wrapped = wrapped.map(|wrapped| &wrapped.bytes[..]);
+        self.record_result(label, wrapped, result.as_ref().err());
         result
     }
 
-    /// Runs a call after earlier ones, within the time limit.
+    /// Runs a call after earlier ones, within the time limit. The caller holds the `cross_check_gate`.
     async fn call_with_timeout<T>(
         &self,
         label: &str,
@@ -380,6 +401,7 @@ impl Keyring {
             operation,
             input: input.to_vec(),
         })?;
+        let _lock = lock_token(&settings.pin_file).await;
         // This path is the running program even after an upgrade has replaced its file.
         let mut child = Command::new("/proc/self/exe")
             .arg0(pkcs11::KMS_PROGRAM_NAME)
@@ -419,5 +441,20 @@ impl Keyring {
             .cache
             .lock()
             .expect("no panic while the keys are held")
+    }
+}
+
+/// Waits until no other controller with this PIN file uses the token, because SoftHSM fails logins that overlap.
+/// Returns `None` if the file cannot be locked; the call then goes ahead. Cancellation-safe.
+async fn lock_token(pin_file: &std::path::Path) -> Option<std::fs::File> {
+    let file = std::fs::File::open(pin_file).ok()?;
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Some(file),
+            Err(std::fs::TryLockError::WouldBlock) => {
+                tokio::time::sleep(TOKEN_LOCK_POLL_INTERVAL).await;
+            }
+            Err(std::fs::TryLockError::Error(_)) => return None,
+        }
     }
 }

@@ -80,7 +80,8 @@ impl OutboundHttpClient {
     ) -> anyhow::Result<HttpPostResponse> {
         let mut request = Request::post(url);
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            // As text, a header value must be ASCII.
+            request = request.header(*name, value.as_bytes());
         }
         let request = request.body(izar_http::body(body.to_vec()))?;
         let response = self.send(request, Instant::now() + self.timeout)?;
@@ -208,7 +209,8 @@ mod tests {
             client.get(&moved).unwrap().len() as u64,
             MAX_OUTBOUND_CALL_RESPONSE_BYTES
         );
-        assert_eq!(client.post(&moved, &[], b"").unwrap().status, 302);
+        let headers = [("x-token", "令牌")];
+        assert_eq!(client.post(&moved, &headers, b"").unwrap().status, 302);
         for (path, expected) in [("circle", "too many"), ("large", "limit"), ("none", "404")] {
             let error = client.get(&format!("{base}/{path}")).unwrap_err();
             assert!(error.to_string().contains(expected), "{error}");

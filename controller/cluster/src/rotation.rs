@@ -1,4 +1,4 @@
-//! Rotates the master key while the cluster serves (docs/master-key.md).
+//! Rotates the master key while the cluster serves (docs/encryption.md).
 //!
 //! Operators only change key files and restart. Each controller reports the keys that it has, and each
 //! site's leader follows the reports of both sites (`rules`): it admits a key that all have, starts
@@ -107,7 +107,9 @@ impl MasterKeyRotation {
     /// The progress of the rotation at both sites.
     pub async fn status(&self) -> MasterKeyRotationStatus {
         let (usable_level, partner) = self.deps.raft.state().read(|state| {
-            let partner = state.partner().filter(|_| !state.is_partner_lost());
+            let partner = state
+                .partner()
+                .filter(|_| !state.is_partner_lost() && !state.is_partner_expected());
             (
                 state.shared_feature_level(),
                 partner.map(|partner| partner.site.clone()),

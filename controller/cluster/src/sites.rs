@@ -6,16 +6,22 @@
 
 mod contacts;
 mod drill;
+pub mod gate;
+mod joining;
 mod leader;
+pub mod leave;
 mod lives;
 pub mod protocol;
 pub mod report;
 mod serve;
 mod ship;
+pub mod standing;
+pub mod survival;
 mod trail;
+mod trail_return;
 mod wait;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
@@ -34,6 +40,7 @@ use serde::de::DeserializeOwned;
 
 use crate::objects::ObjectStore;
 use contacts::PartnerSiteConnections;
+use gate::SiteAdmissionGate;
 use protocol::{PartnerRequest, PartnerRequestError, PartnerResponse, PartnerStatusQuery};
 
 /// A handle to the link. Cheap to clone.
@@ -42,6 +49,7 @@ pub struct PartnerSiteLink {
     raft: RaftHandle,
     /// `None` without `[partner]`.
     link: Option<Arc<PartnerLinkShared>>,
+    gate: SiteAdmissionGate,
 }
 
 /// What the link needs from the rest of the controller.
@@ -53,6 +61,7 @@ pub struct PartnerLinkDeps<'a> {
     pub master_key: Arc<MasterKey>,
     pub tls: &'a NodeTls,
     pub data_dir: &'a Path,
+    pub audit_retention_ms: u64,
 }
 
 /// Handles the status queries of the partner's operators.
@@ -66,16 +75,24 @@ struct PartnerLinkShared {
     objects: Arc<ObjectStore>,
     pepper: Arc<HmacPepper>,
     master_key: Arc<MasterKey>,
+    data_dir: PathBuf,
+    audit_retention_ms: u64,
+    started_at: tokio::time::Instant,
     contacts: PartnerSiteConnections,
     /// Where the partner's controllers are.
     controllers: KnownControllers,
     query_handler: OnceLock<PartnerQueryHandler>,
+    survival: survival::SurvivalLinkState,
 }
 
 impl PartnerSiteLink {
     /// The handle of a controller without `[partner]`.
     pub fn without_partner(raft: RaftHandle) -> Self {
-        Self { raft, link: None }
+        Self {
+            gate: SiteAdmissionGate::new(raft.config()),
+            raft,
+            link: None,
+        }
     }
 
     /// Binds the socket for the partner. Nothing is sent before [`PartnerSiteLink::run`].
@@ -88,6 +105,7 @@ impl PartnerSiteLink {
             master_key,
             tls,
             data_dir,
+            audit_retention_ms,
         } = deps;
         let tls = tls.for_peer_site(&settings.site);
         tls.persist_revocations(data_dir.join("partner-revoked.json"));
@@ -104,12 +122,16 @@ impl PartnerSiteLink {
             objects,
             pepper,
             master_key,
+            data_dir: data_dir.to_owned(),
+            audit_retention_ms,
+            started_at: tokio::time::Instant::now(),
             contacts: PartnerSiteConnections::default(),
             query_handler: OnceLock::new(),
+            survival: Default::default(),
         };
         Ok(Self {
-            raft,
             link: Some(link.into()),
+            ..Self::without_partner(raft)
         })
     }
 
@@ -121,9 +143,14 @@ impl PartnerSiteLink {
                 link.accept_all(),
                 tasks::restarting("replication", (), |()| link.run_while_leader()),
                 tasks::restarting("rivals", (), |()| link.watch_rivals()),
+                self.follow_leaves(),
                 link.exit_on_site_drill()
             );
         }
+    }
+
+    pub fn admission_gate(&self) -> &SiteAdmissionGate {
+        &self.gate
     }
 
     /// Tells the partner's controllers that this one is gone.
@@ -208,6 +235,12 @@ impl PartnerSiteLink {
             }
         }
         Err(failure)
+    }
+
+    /// Waits until this controller has applied all that was committed before the call.
+    async fn read_index(&self) -> Result<(), PartnerRequestError> {
+        let caught_up = self.raft.read_index().await;
+        caught_up.map(drop).map_err(PartnerRequestError::other)
     }
 
     fn link(&self) -> Result<&PartnerLinkShared, PartnerRequestError> {

@@ -227,6 +227,7 @@ pub struct RaftHandle {
     peer_reports: Arc<reports::PeerReportExchange>,
     disk_space: Arc<disk_space::DiskSpaceTracker>,
     inbox: Arc<RaftInbox>,
+    has_partner: bool,
 }
 
 /// Read access to the flushed state, for snapshots and backups.
@@ -288,7 +289,10 @@ impl RaftHandle {
         if needed > FEATURE_LEVEL_1 {
             // This node's own state is enough: the feature level never falls, so every member that applies the command
             // has reached it before.
-            let level = if command.is_site_local() {
+            // A restored site repeats its erasures before a first meeting, so it cannot wait for the partner's level.
+            let precedes_meeting = matches!(command, Command::RepeatErasures(_))
+                && self.state.read(ReplicatedState::is_partner_unmet);
+            let level = if command.is_site_local() || precedes_meeting {
                 self.state.read(ReplicatedState::level)
             } else {
                 self.state.read(ReplicatedState::shared_feature_level)
@@ -305,6 +309,11 @@ impl RaftHandle {
             Err(rejection) => return Ok(CommandReply::Rejected(rejection)),
         };
         proposer::propose(&self.proposals, command, None).await
+    }
+
+    /// Whether this controller's configuration names another site. The state knows that only once there is a leader.
+    pub fn is_partner_configured(&self) -> bool {
+        self.has_partner
     }
 
     /// Proposes `Expire` with a timestamp that the caller has checked, so that a clock jump cannot come between.

@@ -118,7 +118,7 @@ impl TextRepairer {
             {
                 reported_count = still_missing.len();
                 let tenants: BTreeSet<_> = still_missing.values().map(TenantId::as_str).collect();
-                log::error!(texts = still_missing.len(), tenants:?; "stored texts are missing, and no other controller provides them; see docs/damage.md");
+                log::error!(texts = still_missing.len(), tenants:?; "stored texts are missing, and no other controller provides them; see docs/operating.md#damage");
             }
 
             sleep(backoff).await;

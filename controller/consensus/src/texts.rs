@@ -161,7 +161,7 @@ impl SealedTextStore {
     }
 
     /// Up to `limit` ids of durable texts that follow `after`. Blocks on the disk.
-    pub(crate) fn list_ids(
+    pub fn list_ids(
         &self,
         after: Option<SealedTextId>,
         limit: usize,

@@ -148,7 +148,7 @@ impl VerifyingReadTransaction {
     /// What every error of a read begins with.
     pub fn damage_message(&self) -> String {
         let path = self.state_db.path.display();
-        format!("{path} is damaged or unreadable; see docs/damage.md")
+        format!("{path} is damaged or unreadable; see docs/operating.md#damage")
     }
 
     /// Panics on an error, and makes the store refuse all further writes.

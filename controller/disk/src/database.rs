@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::{Context, anyhow};
 use redb::{Database, DatabaseError, StorageError};
 
-const DAMAGED_DATABASE_MESSAGE: &str = "it is damaged; see docs/damage.md";
+const DAMAGED_DATABASE_MESSAGE: &str = "it is damaged; see docs/operating.md#damage";
 
 /// Opens or creates a database. Reads all of it.
 pub fn open(path: &Path, cache_bytes: usize) -> anyhow::Result<Database> {

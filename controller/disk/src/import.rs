@@ -50,7 +50,7 @@ impl RowImporter {
         let _ = fs::remove_file(&path);
         let file = File::create_new(&path).with_context(|| format!("create {}", path.display()))?;
         Ok(Self {
-            database: builder().create_with_backend(redb::backends::FileBackend::new(file)?)?,
+            database: builder().create_with_backend(redb::backends::FileBackend::new(file))?,
             batch: Vec::new(),
             batch_bytes: 0,
         })

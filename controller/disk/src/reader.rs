@@ -117,8 +117,8 @@ impl StoreReader {
         let pin = self.trail_pins.pin();
         let transaction = self.state_db.database.begin_read()?;
         let read = || -> anyhow::Result<(StoreHeader, Option<Vec<u8>>, Vec<SealedAuditSegment>)> {
-            let bytes = transaction
-                .open_table(STORE_META_TABLE)?
+            let meta = transaction.open_table(STORE_META_TABLE)?;
+            let bytes = meta
                 .get(STORE_HEADER_KEY)?
                 .context("the state has no record of the last applied entry")?;
             let header = wire::decode::<StoreHeader>(bytes.value())?.0;

@@ -12,7 +12,7 @@ use anyhow::Result;
 use izar_common::service;
 use izar_state::ReplicatedState;
 use izar_tables::{EncodedTableKey, INDEX_LAYOUT_VERSION, KeyRange, SecondaryIndexKind};
-use redb::{Database, ReadableDatabase, ReadableTableMetadata, WriteTransaction};
+use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use super::commit::{

@@ -15,7 +15,7 @@ use izar_state::conversations::background::BackgroundRequest;
 use izar_state::items::ProjectItemPart;
 use izar_state::{ReplicatedState, StateDigest};
 use izar_tables::{EncodedTableKey, KeyRange, ScanDirection};
-use redb::{ReadTransaction, ReadableDatabase};
+use redb::{ReadTransaction, ReadableDatabase, ReadableTable};
 
 use super::commit::{StateDatabase, VerifyingReadTransaction};
 use super::reindex::IndexVersionStamp;
@@ -47,10 +47,10 @@ impl DatabaseReadSnapshot {
         state_db: &Arc<StateDatabase>,
         transaction: &ReadTransaction,
     ) -> Result<Self> {
-        let header = transaction
-            .open_table(STORE_META_TABLE)?
-            .get(STORE_HEADER_KEY)?;
-        let header = header.context("the state has no record of the last applied entry")?;
+        let meta = transaction.open_table(STORE_META_TABLE)?;
+        let header = meta
+            .get(STORE_HEADER_KEY)?
+            .context("the state has no record of the last applied entry")?;
         Ok(Self {
             applied_index: wire::decode::<StoreHeader>(header.value())?.0.applied,
             commit: VerifyingReadTransaction::new(state_db.clone(), transaction)?,

@@ -117,6 +117,14 @@ impl AuditSegment {
     }
 }
 
+/// These bytes are a format: each member seals its own segments, and repairs them from the others by their hash.
+fn compress(frames: &[u8]) -> anyhow::Result<Vec<u8>> {
+    let mut encoder =
+        FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max64KB), Vec::new());
+    encoder.write_all(frames)?;
+    Ok(encoder.finish()?)
+}
+
 /// Each block begins with its length, whose highest bit means that it is not compressed.
 /// Source: LZ4 Frame Format Description 1.6.4, "Data Blocks".
 fn decompress_range(file: &File, range: Range<usize>) -> anyhow::Result<Vec<u8>> {
@@ -166,10 +174,7 @@ pub fn seal_segment(
 ) -> anyhow::Result<SealedAuditSegment> {
     let (first, last) = audit::first_and_last_location(frames)?
         .with_context(|| format!("audit segment {number} is empty"))?;
-    let mut compressed =
-        FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max64KB), Vec::new());
-    compressed.write_all(frames)?;
-    let compressed = compressed.finish()?;
+    let compressed = compress(frames)?;
     let hash = sealed_store.add_bytes(&compressed)?;
     Ok(SealedAuditSegment {
         number,
@@ -354,4 +359,38 @@ fn create_segment_file(dir: &Path, number: u64) -> std::io::Result<File> {
     let file = descriptors::retry_open(|| options.open(&path))?;
     durable::sync_folder(dir)?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Three blocks of records, and one of noise.
+    fn sample() -> Vec<u8> {
+        let noise = |seed: u32| blob::hash(&seed.to_be_bytes()).0;
+        let mut bytes = Vec::new();
+        for seq in 0..4000 {
+            let json = format!(r#"{{"site":"east","seq":{seq},"event":"turn_opened"}}"#);
+            bytes.extend_from_slice(&noise(seq)[..8]);
+            bytes.extend_from_slice(json.as_bytes());
+        }
+        bytes.truncate(3 * LZ4_BLOCK_BYTES);
+        bytes[2 * LZ4_BLOCK_BYTES..][..4].fill(0xff);
+        bytes.extend((0..2048).flat_map(noise));
+        bytes
+    }
+
+    #[test]
+    fn every_release_seals_the_same_bytes() {
+        let sample = sample();
+        let hash = |length| blob::hash(&compress(&sample[..length]).unwrap()).to_string();
+        assert_eq!(
+            hash(1000),
+            "b832ff5b9413ffd6f31f7f8f1459372e97380398dc4b2fdd7c697f4ed14c999c"
+        );
+        assert_eq!(
+            hash(sample.len()),
+            "17f12a1091f29122c5b7817adfc1f3df97b0b4eef4f094acd062473c48f2a241"
+        );
+    }
 }

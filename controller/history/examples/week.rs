@@ -18,7 +18,7 @@ use izar_state::command::Command;
 use izar_state::fixture::{self, name};
 use izar_state::turns::{TurnClosing, TurnOutcome};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const SIMULATED_NOW_MS: u64 = 1_800_000_000_000;
 const AUDIT_SEGMENT_BYTES: usize = 16 << 20;

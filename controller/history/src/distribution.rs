@@ -63,7 +63,7 @@ pub fn bucket_midpoint(value: u64) -> u32 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -117,7 +117,7 @@ fn read_varint(rest: &mut &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -15,7 +15,7 @@ use izar_state::command::Command;
 use izar_state::fixture::{self, name};
 use izar_state::turns::{TurnAnswerAuditDetails, TurnClosing, TurnOpening, TurnOutcome};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::aggregator::{MAX_SERVING_CHANGES, TrafficAggregator};

@@ -145,9 +145,8 @@ pub fn sync_folder(folder: &Path) -> anyhow::Result<()> {
 fn read_state(path: &Path) -> anyhow::Result<(Format0StatePosition, Vec<Vec<u8>>)> {
     with_database_copy(path, |database, _| {
         let transaction = database.begin_read()?;
-        let head = transaction
-            .open_table(FORMAT0_STATE_METADATA_TABLE)?
-            .get("head")?;
+        let metadata = transaction.open_table(FORMAT0_STATE_METADATA_TABLE)?;
+        let head = metadata.get("head")?;
         let position =
             decode::<STATE_POSITION_FRAME_TYPE, _>(head.context("it has no head")?.value())?;
         let mut rows = Vec::new();

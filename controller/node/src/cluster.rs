@@ -135,6 +135,7 @@ fn start_sites(
         objects: objects.clone(),
         tls,
         data_dir: &config.data_dir,
+        audit_retention_ms: member.options.audit_retention_ms,
     };
     let partner_link = PartnerSiteLink::bind(settings, deps)?;
     background.spawn_vital("partner", partner_link.clone().run());

@@ -92,7 +92,7 @@ impl QuantizedQueryVector {
         let (record_lanes, record_tail) = record.vector().as_chunks::<16>();
         let mut sums = i32x8::ZERO;
         for (a, b) in query_lanes.iter().zip(record_lanes) {
-            sums += i16x16::new(*a).dot(i16x16::from_i8x16(i8x16::new(*b)));
+            sums += i16x16::from_array(*a).dot(i16x16::from_i8x16(i8x16::from_array(*b)));
         }
         let rest = query_tail.iter().zip(record_tail);
         let rest: i32 = rest.map(|(a, b)| i32::from(*a) * i32::from(*b)).sum();

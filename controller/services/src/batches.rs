@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use izar_cluster::sites::gate::SiteAdmissionGate;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
 use izar_config::limits::ApiLimits;
@@ -52,6 +53,7 @@ pub struct BatchService {
     keys: Arc<ApiKeyAuthenticator>,
     budget: Arc<MemoryAndThreadBudget>,
     limits: Arc<ApiLimits>,
+    site_gate: SiteAdmissionGate,
     endpoints: BatchApiHooks,
 }
 
@@ -110,6 +112,7 @@ impl BatchService {
             keys: handles.keys.clone(),
             budget: handles.budget.clone(),
             limits: handles.limits.clone(),
+            site_gate: handles.site_gate.clone(),
             endpoints,
         })
     }

@@ -8,6 +8,7 @@
 
 pub mod background;
 pub mod batches;
+mod file_marks;
 pub mod file_tags;
 pub mod knowledge;
 pub mod runner;

@@ -18,6 +18,7 @@ use izar_state::{ReplicatedState, SharedReplicatedState};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::file_marks;
 use crate::file_tags::FileLookupTagIndexer;
 use crate::knowledge::{self, KnowledgeService};
 use crate::tuning::TuningService;
@@ -29,13 +30,13 @@ const MAX_CONCURRENT_INGESTS: usize = 4;
 /// The shortest time between two polls of the state.
 const MIN_ITEM_BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often the state is polled without any change to items, for example to notice that the other site was lost.
+/// How often the state is polled without any change to items.
 const MAX_ITEM_BACKLOG_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long work is retried while it keeps failing with transient errors.
 const ITEM_BACKLOG_RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Works through the unfinished documents and jobs, and tags files.
+/// Works through the unfinished documents and jobs, and tags and marks files.
 pub struct IngestAndJobRunner {
     pub raft: RaftHandle,
     pub health: Arc<ControllerReadinessService>,
@@ -52,6 +53,7 @@ impl IngestAndJobRunner {
         tokio::select! {
             () = run_backlog(self.clone()) => {}
             () = self.file_tagger.run() => {}
+            () = file_marks::run(&self.raft, &self.items) => {}
         }
     }
 }
@@ -64,10 +66,14 @@ async fn run_backlog(runner: Arc<IngestAndJobRunner>) {
     let slots = Arc::new(TuningJobSlots::default());
     loop {
         let is_leader = runner.raft.leadership().borrow().is_leader;
-        let current = Some((
-            is_leader,
-            runner.raft.state().read(ReplicatedState::items_version),
-        ));
+        let current = runner.raft.state().read(|state: &ReplicatedState| {
+            Some((
+                is_leader,
+                state.items_version(),
+                state.is_partner_lost(),
+                state.site_admission(),
+            ))
+        });
         if last_seen != current || last_poll.elapsed() >= MAX_ITEM_BACKLOG_POLL_INTERVAL {
             last_seen = current;
             last_poll = Instant::now();

@@ -168,7 +168,7 @@ impl<'a> AdminAndMonitoringComponents<'a> {
     }
 
     /// Adds the metrics, and starts the loops that monitor a serving controller.
-    pub fn start_monitoring(self, alerts: Arc<AlertService>) {
+    pub fn start_monitoring(self, alerts: Arc<AlertService>, control: Arc<ControlApi>) {
         let AdminAndMonitoringDeps {
             config,
             node,
@@ -182,6 +182,10 @@ impl<'a> AdminAndMonitoringComponents<'a> {
             ..
         } = node;
         let metrics = &self.deps.requests.metrics;
+        let watched = control.clone();
+        problems.add_alarm_source(ControllerAlarm::SiteNotSelfSufficient, move || {
+            watched.survival_alarm()
+        });
         machine_metrics::register_comparison(metrics, self.monitor.snapshots());
         machine_metrics::register_alarms(metrics, problems.clone(), cluster.agents.clone());
         machine_metrics::register_external_services(metrics, problems.clone());
@@ -200,6 +204,7 @@ impl<'a> AdminAndMonitoringComponents<'a> {
             AuditTrail::follow_history,
         );
         background.spawn_restarting("monitor", self.monitor, SiteHealthMonitor::run);
+        background.spawn_restarting("survival", control, ControlApi::watch_survival);
         background.spawn_restarting("alerts", alerts, AlertService::run);
         background.spawn_restarting("certificates", certificates.clone(), |dates| async move {
             dates.watch_expiry().await

@@ -44,6 +44,7 @@ impl ReplicatedState {
             journal.output.replies.push(reply);
         }
         self.advance_partner_feeds(&mut journal);
+        self.shrink_retired_feeds(&mut journal);
         if journal.config_changed {
             self.head.config_index = index;
         }

@@ -9,7 +9,9 @@ pub mod refusals;
 
 use std::net::IpAddr;
 
-use izar_common::id::{ApiKeyId, Hash, LegalHoldId, NodeId, ProjectId, TenantId, TurnId};
+use izar_common::id::{
+    ApiKeyId, DeploymentId, Hash, LegalHoldId, NodeId, ProjectId, TenantId, TurnId,
+};
 use izar_common::wire::{Extensible, WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -28,7 +30,7 @@ pub use crate::base::trail::{
     AuditFrameBuffer, AuditRecord, AuditRecordFrame, AuditRecordLeadingFields, AuditRecordLocation,
     AuditTrailPosition, Error, MAX_AUDIT_ENVELOPE_BYTES, MAX_AUDIT_RECORD_BYTES, compress_frames,
     decode, decompress_frames, encode, first_and_last_location, first_location, flattened_frames,
-    frames,
+    for_each_record, frames,
 };
 use crate::erasures::ErasureRecord;
 use crate::site_date::{AuditSegmentExpiryCommand, ReplicatedSiteClock};
@@ -73,6 +75,20 @@ pub enum AuditCommand {
     },
     NoteEstimate(Extensible<UnreportedProviderUsage>),
     Refusals(Extensible<refusals::RefusalCounts>),
+    NoteTruncation(Extensible<TruncatedProviderPrompt>),
+}
+
+/// A turn whose provider has read only a part of its prompt.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TruncatedProviderPrompt {
+    pub turn: TurnId,
+    pub project: ProjectId,
+    pub key: ApiKeyId,
+    pub model: DeploymentId,
+    /// What the prompt's text probably has.
+    pub estimated_tokens: u32,
+    /// What the provider says that it has read.
+    pub reported_tokens: u32,
 }
 
 /// A call of the API that opened no turn: it was refused, or needed no model.
@@ -143,6 +159,7 @@ impl AuditCommand {
             Self::DescribedCalls { .. } | Self::NoteEstimate(_) | Self::Refusals(..) => {
                 level::FEATURE_LEVEL_4
             }
+            Self::NoteTruncation(_) => level::FEATURE_LEVEL_5,
         }
     }
 
@@ -154,7 +171,7 @@ impl AuditCommand {
             Self::DescribedCalls { calls, .. } => {
                 calls.len() * (AUDITED_CALL_BYTES_ESTIMATE + AUDITED_REQUEST_FACTS_BYTES)
             }
-            Self::NoteEstimate(_) => AUDITED_CALL_BYTES_ESTIMATE,
+            Self::NoteEstimate(_) | Self::NoteTruncation(_) => AUDITED_CALL_BYTES_ESTIMATE,
             Self::Refusals(refusal_counts) => {
                 refusal_counts.0.counts.len() * refusals::MAX_ENCODED_REFUSAL_COUNT_BYTES
             }
@@ -182,6 +199,7 @@ impl ReplicatedConfig {
             | AuditCommand::Calls { .. }
             | AuditCommand::DescribedCalls { .. }
             | AuditCommand::NoteEstimate(_)
+            | AuditCommand::NoteTruncation(_)
             | AuditCommand::Refusals(..)
             | AuditCommand::Text(..)
             | AuditCommand::AddTextKey(..)
@@ -199,6 +217,16 @@ impl ReplicatedState {
         date: &ReplicatedSiteClock,
     ) -> Option<AuditSegmentExpiryCommand> {
         self.last_expired_unheld_segment(segments, date, self.config.held_since_ms())
+    }
+
+    /// The time before which a record has passed its retention, and no legal hold keeps it. In Unix milliseconds.
+    pub fn audit_expiry_cutoff_ms(&self, retention_ms: u64) -> u64 {
+        // After a correction of the date, a record's time may be from before it or after it.
+        let now_ms = self
+            .date()
+            .map_or(0, |date| date.ms.min(date.to_unix_ms(date.ms)));
+        let held_since_ms = self.config.held_since_ms().unwrap_or(u64::MAX);
+        now_ms.saturating_sub(retention_ms).min(held_since_ms)
     }
 
     pub(crate) fn apply_audit_command(
@@ -223,6 +251,9 @@ impl ReplicatedState {
             }
             AuditCommand::NoteEstimate(estimate) => {
                 self.audit(journal, AuditEvent::UsageEstimated(estimate.0))
+            }
+            AuditCommand::NoteTruncation(Extensible(prompt)) => {
+                self.audit(journal, AuditEvent::PromptTruncated(prompt))
             }
             AuditCommand::Refusals(Extensible(refusal_counts)) => {
                 self.audit(journal, AuditEvent::RefusalsCounted(refusal_counts))

@@ -398,7 +398,7 @@ impl Command {
             Command::ReleaseTokens(_) => FEATURE_LEVEL_4,
             Command::PutFilter(filter) => filter.level(),
             Command::Sites(command) => command.level(),
-            Command::History(_) => izar_common::wire::level::FEATURE_LEVEL_3,
+            Command::History(command) => command.level(),
             Command::Alerts(command) => command.level(),
             Command::Audit(command) => command.level(),
             Command::Items(command) => command.level(),
@@ -467,11 +467,19 @@ impl Command {
     pub fn is_site_local(&self) -> bool {
         match self {
             Command::Ageing(command) => command.is_site_local(),
-            Command::SetRollout { .. } => true,
-            Command::History(_)
-            | Command::Sites(PartnerSiteCommand::NoteRival(_) | PartnerSiteCommand::TakeBack(_)) => {
+            Command::SetRollout { .. } | Command::Sites(PartnerSiteCommand::AwaitLacks { .. }) => {
                 true
             }
+            Command::History(_)
+            | Command::Sites(
+                PartnerSiteCommand::NoteRival(_)
+                | PartnerSiteCommand::TakeBack(_)
+                | PartnerSiteCommand::Leave(_)
+                | PartnerSiteCommand::Retire(_)
+                | PartnerSiteCommand::NoteRetired
+                | PartnerSiteCommand::NoteComplete(_)
+                | PartnerSiteCommand::Join(_),
+            ) => true,
             Command::Administer {
                 effect: AdminCallEffect::Change(command),
                 ..
@@ -547,6 +555,7 @@ impl Command {
                     sealed.len()
                 }
                 Command::PutTenant(tenant) => tenant.storage.as_ref().map_or(0, String::len),
+                Command::History(command) => command.weight(),
                 Command::Sites(command) => command.weight(),
                 Command::Alerts(command) => command.estimated_bytes(),
                 Command::Audit(command) => command.estimated_bytes(),

@@ -43,6 +43,7 @@ impl ReplicatedConfig {
             unserved_deployments: _,
             reverted_deployments: _,
             is_catching_up: _,
+            admission: _,
             rolling_deployments: _,
             applied: _,
             life_number: _,
@@ -98,6 +99,7 @@ impl ReplicatedState {
             aliases,
             routes,
             is_catching_up: self.is_catching_up(),
+            admission: self.site_admission(),
             applied: self.head.config_index,
             life_number: self.head.life_number,
             ..self.config.clone()

@@ -16,7 +16,7 @@ pub mod users;
 pub(crate) mod wipes;
 
 use izar_common::id::{ProjectId, TenantId, TurnId};
-use izar_common::wire::WireMessage;
+use izar_common::wire::{self, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
@@ -56,6 +56,18 @@ impl ErasureRecord {
         );
         (self.project.clone(), scope)
     }
+}
+
+/// Whether a stored row is needed to tell which of a tenant's items an unfinished erasure hides.
+pub fn is_item_erasure_row(frame: &[u8], tenant: &TenantId) -> Result<bool, wire::Error> {
+    Ok(match wire::type_of(frame)? {
+        ErasureRecord::MESSAGE_TYPE => {
+            let (erasure, _) = wire::decode::<ErasureRecord>(frame)?;
+            erasure.tenant == *tenant && erasure.expires_ms == u64::MAX
+        }
+        ErasureSweep::MESSAGE_TYPE | ErasureBookkeepingEntry::MESSAGE_TYPE => true,
+        _ => false,
+    })
 }
 
 impl ReplicatedState {

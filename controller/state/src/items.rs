@@ -128,11 +128,12 @@ impl ItemKind {
             | Self::Request => level::FEATURE_LEVEL_2,
             Self::Attributes | Self::Replacement | Self::Settings { .. } => level::FEATURE_LEVEL_3,
             Self::Withdrawal { .. } => level::FEATURE_LEVEL_4,
+            Self::KnowledgeBaseMark => level::FEATURE_LEVEL_5,
         }
     }
 
-    /// Whether such an item is stored even at the storage limit. Otherwise, its parent would be retried forever, or a
-    /// wrong document would stay in searches.
+    /// Whether such an item is stored even at the storage limit. Otherwise, its parent would be retried forever, a
+    /// wrong document would stay in searches, or an original would lose its protection.
     pub fn ignores_storage_limit(&self) -> bool {
         matches!(
             self,
@@ -140,6 +141,7 @@ impl ItemKind {
                 | Self::BatchStop
                 | Self::BatchEnd
                 | Self::Withdrawal { is_withdrawn: true }
+                | Self::KnowledgeBaseMark
         )
     }
 
@@ -350,8 +352,11 @@ impl ReplicatedState {
         }
         self.parts_of(&item.project, item.id)
             .for_each(|part| journal.queue_for_partner(&part));
-        // Each line of a batch is already recorded as a turn.
-        if item.kind == ItemKind::BatchResults {
+        // Each line of a batch is already recorded as a turn, and a mark says no more than its document's record.
+        if matches!(
+            item.kind,
+            ItemKind::BatchResults | ItemKind::KnowledgeBaseMark
+        ) {
             return Ok(());
         }
         let project = item.project.clone();

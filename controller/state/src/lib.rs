@@ -109,6 +109,10 @@ pub struct ReplicatedState {
     site_date: site_date::SiteClockState,
     partner: Option<partner::PartnerSite>,
     losses: partner::losses::DeclaredSiteOutageTable,
+    leaves: BTreeMap<SiteId, partner::leaves::SiteLeave>,
+    standing: partner::standing::SiteStandingNotes,
+    joining: partner::joining::JoiningMarkTable,
+    share_facts: partner::share_facts::QuotaShareFactTable,
     nonces: access::nonces::RecentNonces,
     cache_epochs: BTreeMap<TenantId, access::caching::TenantAnswerCacheEpoch>,
     turns: turns::TurnTable,
@@ -149,6 +153,10 @@ impl ReplicatedState {
             site_date: Default::default(),
             partner: Default::default(),
             losses: Default::default(),
+            leaves: Default::default(),
+            standing: Default::default(),
+            joining: Default::default(),
+            share_facts: Default::default(),
             nonces: Default::default(),
             cache_epochs: Default::default(),
             turns: Default::default(),
@@ -276,6 +284,8 @@ pub struct ReplicatedConfig {
     pub reverted_deployments: BTreeMap<DeploymentId, Deployment>,
     /// This site takes no requests until it has its partner's rows.
     pub is_catching_up: bool,
+    /// Whether a leave or a retirement has taken this site out of service.
+    pub admission: partner::leaves::SiteAdmission,
     /// Deployments whose workers are being replaced by those of another revision.
     pub rolling_deployments: BTreeSet<DeploymentId>,
     /// Index of the entry that last changed the configuration; with `life_number` it orders assignments.
@@ -410,8 +420,8 @@ pub enum AuditEvent {
     CertificatesRevoked {
         revocation: Revocation,
     },
-    /// Records of the other site, byte for byte. It is not one of this site's records: it is never sent
-    /// back, and it carries the number of the next one without using it up.
+    /// Records of another life, byte for byte. It is not one of this site's records: no feed sends
+    /// it, and it carries the number of the next one without using it up.
     Envelope {
         life: SiteLife,
         #[serde(skip)]
@@ -437,6 +447,9 @@ pub enum AuditEvent {
     /// A site was declared lost, or has come back.
     SiteLoss {
         loss: DeclaredSiteOutage,
+        /// How recent the lost site's data is at this one, from feature level 5 on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        recovery_point: Option<partner::standing::RecoveryPoint>,
     },
     Conflict {
         subject: SettingId,
@@ -514,6 +527,15 @@ pub enum AuditEvent {
     },
     UsageEstimated(turns::usage::UnreportedProviderUsage),
     RefusalsCounted(audit::refusals::RefusalCounts),
+    /// This site's planned stop has entered a phase.
+    SiteLeave {
+        leave: partner::leaves::SiteLeave,
+    },
+    /// The other site was ended for good.
+    SiteRetired {
+        site: SiteId,
+    },
+    PromptTruncated(audit::TruncatedProviderPrompt),
 }
 
 impl audit::AuditEvent {
@@ -571,6 +593,9 @@ impl audit::AuditEvent {
             }
             Self::UsageEstimated(_) => izar_common::wire::level::FEATURE_LEVEL_4,
             Self::RefusalsCounted(..) => izar_common::wire::level::FEATURE_LEVEL_4,
+            Self::SiteLeave { .. } | Self::SiteRetired { .. } | Self::PromptTruncated(_) => {
+                izar_common::wire::level::FEATURE_LEVEL_5
+            }
             Self::KeyCreated { policy, .. } => policy.level(),
             Self::PolicySet { before, after, .. } => before.level().max(after.level()),
             Self::ProjectSet { project } => project.policy.level(),

@@ -3,8 +3,12 @@
 //!
 //! Most subjects consult this. The commands that change it, and merging, are in `sites`.
 
-pub(crate) mod bugs;
+pub mod bugs;
+pub(crate) mod joining;
+pub mod leaves;
 pub mod losses;
+pub(crate) mod share_facts;
+pub mod standing;
 
 use std::ops::Bound;
 
@@ -46,7 +50,7 @@ pub struct PartnerSite {
     pub is_catching_up: bool,
     /// Turns do not wait for the partner until it has caught up.
     pub is_behind: bool,
-    /// This site has no share of quotas on days that began before this time.
+    /// Until this life holds its site's share (`share_facts`), it has none on days that began before this time.
     pub share_from_ms: u64,
     /// Values that lost against a concurrent change.
     pub conflicts: u64,
@@ -101,6 +105,21 @@ impl PartnerSite {
         }
     }
 
+    /// The site that follows this retired one.
+    fn into_successor(self, site: &SiteId) -> Self {
+        Self {
+            own_life: self.own_life,
+            // Names may be left in the feeds, so positions go on.
+            feeds: self.feeds.map(|progress| PartnerFeedProgress {
+                head: progress.head,
+                ..PartnerFeedProgress::default()
+            }),
+            // The retired site's outage ends when this one has caught up.
+            is_behind: true,
+            ..Self::new(site.clone())
+        }
+    }
+
     /// The lives of this site and of the partner, once they have met.
     pub fn lives(&self) -> Option<SenderReceiverSiteLives> {
         Some(SenderReceiverSiteLives {
@@ -124,8 +143,10 @@ impl PartnerReplicationFeed {
 }
 
 impl ReplicatedState {
+    /// `None` without a partner, or if it is retired.
     pub fn partner(&self) -> Option<&PartnerSite> {
-        self.partner.as_ref()
+        let partner = self.partner.as_ref();
+        partner.filter(|partner| !self.is_site_retired(&partner.site))
     }
 
     /// The lives of this site and of the partner, once they have met.
@@ -140,16 +161,24 @@ impl ReplicatedState {
 
     /// Names the partner of a state that is being restored. Its backup may be older than the partner.
     pub fn expect_partner(&mut self, site: &SiteId) {
+        if self.is_site_retired(site) {
+            return;
+        }
+        if self.partner().is_none() {
+            self.partner = self.partner.take().map(|old| old.into_successor(site));
+        }
         let partner = self
             .partner
             .get_or_insert_with(|| PartnerSite::new(site.clone()));
         partner.site = site.clone();
     }
 
-    /// The lower of the two sites' feature levels, or this site's without a partner. Commands up to it may be proposed:
+    /// The lower of the two sites' feature levels, or this site's while it is alone. Commands up to it may be proposed:
     /// the other site must be able to read what they write.
     pub fn shared_feature_level(&self) -> u16 {
-        let partner = self.partner().filter(|_| !self.is_partner_lost());
+        let partner = self
+            .partner()
+            .filter(|_| !self.is_partner_lost() && !self.is_partner_expected());
         self.level()
             .min(partner.map_or(u16::MAX, |partner| partner.level))
     }
@@ -163,9 +192,12 @@ impl ReplicatedState {
             .partner()
             .filter(|_| replication != PartnerReplicationMode::Async)
         {
-            Some(_) if self.is_partner_lost() => Ok(false),
+            Some(_) if self.is_partner_lost() || self.is_partner_joining() => Ok(false),
             Some(partner) if !partner.is_behind => Ok(true),
-            Some(_) if replication == PartnerReplicationMode::Strict => {
+            Some(_)
+                if replication == PartnerReplicationMode::Strict
+                    && !self.is_only_site_in_service() =>
+            {
                 Err(CrossSiteRejection::Unacknowledged)
             }
             _ => Ok(false),
@@ -190,7 +222,9 @@ impl ReplicatedState {
     }
 
     pub(crate) fn partner_mut(&mut self) -> Result<&mut PartnerSite, CrossSiteRejection> {
-        self.partner.as_mut().ok_or(CrossSiteRejection::NoPartner)
+        let is_known = self.partner().is_some();
+        let partner = self.partner.as_mut().filter(|_| is_known);
+        partner.ok_or(CrossSiteRejection::NoPartner)
     }
 
     /// The partner, if a message was meant for these lives.
@@ -222,7 +256,13 @@ impl ReplicatedState {
 
     /// What the audit trail shows before and after an administrator's command.
     pub(crate) fn describe_partner(&self) -> Value {
-        json!({"partner_lost": self.is_partner_lost()})
+        let mut described = json!({"partner_lost": self.is_partner_lost()});
+        if self.level() >= level::FEATURE_LEVEL_5 {
+            described["standing"] = json!(self.partner_standing());
+            described["recovery_point"] = json!(self.recovery_point());
+            described["leave"] = json!(self.own_leave().map(|leave| leave.phase));
+        }
+        described
     }
 }
 

@@ -189,7 +189,12 @@ impl ReplicatedState {
         journal: &mut ApplyJournal,
         erasures: &[ErasureRecord],
     ) {
+        // The leader has repeated its list before it yielded, but a controller that starts later proposes it again.
+        let skips_wipes = self.has_yielded_after_restore();
         for erasure in erasures {
+            if skips_wipes && erasure.is_wipe() {
+                continue;
+            }
             self.merge_erasure(journal, erasure);
             journal.queue_for_partner(erasure);
         }

@@ -37,7 +37,7 @@ use crate::turns::{TurnRow, remote};
 use crate::{ReplicatedState, partner, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static ROW_KINDS: [RowKindVtable; 58] = [
+static ROW_KINDS: [RowKindVtable; 65] = [
     RowKindVtable::of::<StateCountersRow>(),
     RowKindVtable::of::<Tenant>(),
     RowKindVtable::of::<Project>(),
@@ -96,6 +96,13 @@ static ROW_KINDS: [RowKindVtable; 58] = [
     RowKindVtable::of::<crate::turns::last_use::ApiKeyLastUseRow>(),
     RowKindVtable::of::<crate::deployments::rollouts::RolloutStatusRow>(),
     RowKindVtable::of::<sites::conflicts::RecentConflictsRow>(),
+    RowKindVtable::of::<partner::standing::SiteStandingRow>(),
+    RowKindVtable::of::<partner::leaves::SiteLeaveRow>(),
+    RowKindVtable::of::<partner::joining::JoiningMark>(),
+    RowKindVtable::of::<sites::certificates::PartnerRevocationsRow>(),
+    RowKindVtable::of::<sites::survival::SurvivalRow>(),
+    RowKindVtable::of::<names::QuotaShareFact>(),
+    RowKindVtable::of::<sites::trail_return::LifeTrailRow>(),
 ];
 
 /// What the value of a row says about it.

@@ -8,6 +8,7 @@ pub mod facts;
 pub mod idempotency;
 pub mod last_use;
 mod lifecycle;
+pub mod overdrafts;
 pub mod quota;
 pub mod quota_shares;
 pub mod release;

@@ -234,7 +234,8 @@ def deploy(proof: Any) -> None:
 def answers(proof: Any) -> None:
     """Uses the site's first API key, which must survive every playbook."""
     client = f"--key {proof.key} --ca /etc/izar/pki/ca.pem --endpoint {proof.operator.endpoints()}"
-    until("an answer", lambda: proof.servers.sh("c1", f"izar chat --once Hello --model echo {client}"), WAIT_S)
+    chat = "izar chat --max-tokens 8 --once Hello --model echo"
+    until("an answer", lambda: proof.servers.sh("c1", f"{chat} {client}"), WAIT_S)
 
 
 def level(proof: Any) -> int:

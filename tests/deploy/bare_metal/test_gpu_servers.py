@@ -105,8 +105,10 @@ class GpuServers(unittest.TestCase):
         self.firewall("-F", "INPUT")
 
     def test_2_a_server_that_is_not_ready_gets_the_commands_that_mend_it(self):
-        said = self.operator.refused("site").rpartition("a1: ")[2]
-        for cause in ("nvidia-uvm is not", "nvidia-persistenced does not", "Fabric Manager does not", "MIG is on"):
+        earlier, _, said = self.operator.refused("site").rpartition("a1: ")
+        for warning in ("nvidia-persistenced does not", "persistence mode is off for GPU 0"):
+            self.assertIn(f"WARNING a1: {warning}", earlier)
+        for cause in ("nvidia-uvm is not", "Fabric Manager does not", "MIG is on"):
             self.assertIn(cause, said)
         *remedies, download = re.findall(r"run `(.*?)`", said)
         self.assertRegex(download, r"^pip download -r \S+/cuda-12.2.txt -d /srv/site/cuda$")
@@ -122,6 +124,7 @@ class GpuServers(unittest.TestCase):
     def test_3_the_installation_ends_with_the_kernel_check(self):
         self.assertIn("--device cuda:0 --split 1: all checks passed", self.operator.play("site").output)
         self.assertIn("NVRTC 12.2, NCCL 2.21.5", self.sh("a1", "cat /var/log/izar-kernels.txt"))
+        self.assertEqual(self.sh("a1", "cat /run/persistence"), "Enabled")
 
     def test_4_the_card_answers_like_the_server_without_a_driver(self):
         engine.docker("cp", ROOT / "tests/golden/deepseek-v3", f"{name('c1')}:/srv/model")
@@ -160,9 +163,9 @@ class GpuServers(unittest.TestCase):
         self.operator.play("restore", f"-e restore_file={file}", "-e restore_confirm=yes")
         until("the restored site", lambda: self.servers.json("c1", "izar --json status")["incarnation"] == 2)
 
-    def test_8_the_agent_loads_nvidia_uvm_as_after_a_boot(self):
-        self.sh("a1", "systemctl stop izar-agent && rm /dev/nvidia-uvm")
-        self.sh("a1", "systemctl start izar-agent && test -e /dev/nvidia-uvm")
+    def test_8_the_agent_loads_nvidia_uvm_and_turns_persistence_mode_on_as_after_a_boot(self):
+        self.sh("a1", "systemctl stop izar-agent && rm /dev/nvidia-uvm && echo Disabled >/run/persistence")
+        self.sh("a1", "systemctl start izar-agent && test -e /dev/nvidia-uvm && grep Enabled /run/persistence")
 
     def test_9_the_programs_start_with_glibc_2_28(self):
         engine.docker("cp", "-L", f"{SYSROOT}/lib64", f"{name('c1')}:/srv/glibc")

@@ -91,6 +91,18 @@ class Playbooks(unittest.TestCase):
         self.assertEqual(tomllib.loads(self.rendered(hosts, "a1", "agent", "agent.toml"))["gpu"], gpu)
         self.assertEqual(tomllib.loads(self.rendered(hosts, "c1", "controller", "controller.toml"))["x"], gpu)
 
+    def test_an_agent_s_variables_reach_its_unit_unchanged(self):
+        hosts = inventory({"c1": {}}, {"a1": {}}, agent_environment={"NCCL_P2P_DISABLE": 1, "NOTE": '5% "a\\b"\n卡'})
+        lines = self.rendered(hosts, "a1", "agent", "environment.conf").splitlines()
+        self.assertEqual(lines[1:], ["[Service]", 'Environment="NCCL_P2P_DISABLE=1"', r'Environment="NOTE=5%% \"a\\b\"\n卡"'])
+
+    def test_a_variable_that_the_agent_would_not_get_as_written_is_refused(self):
+        wrong = {"NCCL-DEBUG": "WARN", "SWITCH": True, "VERSION": 1.10, "LIST": [1], "NOTHING": None}
+        hosts = inventory({"c1": {}}, {"a1": {}}, agent_environment=wrong | {"RIGHT": 1, "EMPTY": ""})
+        status, said = self.role(hosts, "a1", {"ansible.builtin.include_role": {"name": "agent", "tasks_from": "preflight"}})
+        self.assertNotEqual(status, 0, said)
+        self.assertEqual(set(re.findall(r"a1: agent_environment: (\S+): a name has", said)), set(wrong), said)
+
     def test_the_directory_for_models_reaches_the_daemons_and_their_units(self):
         known = {"agent_log_level": "info", "agent_labels": {}, "agent_certificate": "node.pem", "controller_log_level": "info"}
         known.update(controller_api_address="192.0.2.1", controller_api_port=8443, controller_quic_address="192.0.2.1")
@@ -140,7 +152,7 @@ class Playbooks(unittest.TestCase):
         self.assertEqual(allowed, ["", "localhost 192.0.2.0/24", "10.0.0.5 10.0.0.6 10.0.1.0/28"])
 
     def test_guards_and_providers_are_configured_and_reachable_besides_the_private_networks(self):
-        example = self.documented("configuration.md", "providers")
+        example = self.documented("bare-metal.md", "providers")
         settings = example["controller_settings"]
         settings["guards"]["names"]["parameters"] = {
             "姓 名": "𠮷",
@@ -612,42 +624,6 @@ class Playbooks(unittest.TestCase):
         self.assertNotEqual(status, 0, said)
         self.assertNotIn("would be upgraded together", said)
         self.assertIn("is not an IP address", said)
-
-    def life(self, answered=None, noted=None, data=(), least=0):
-        """The number of the new incarnation after restoring a backup of incarnation 2; `noted` on c2, `data` on c1."""
-        state = {name: self.folder / "state" / name for name in ("c1", "c2")}
-        for folder in state.values():
-            folder.mkdir(parents=True, exist_ok=True)
-        if noted:
-            (state["c2"] / "life").write_text(f"{noted}\n")
-        for name in data:
-            (state["c1"] / name).mkdir(parents=True, exist_ok=True)
-        self.izar(f"echo '{json.dumps({'incarnation': answered})}'" if answered else "exit 1")
-        # Only this overrides the role's own variable; each host has its own folder.
-        folder = f"{self.folder}/state/{{{{ inventory_hostname }}}}"
-        known = {"controller_state": folder, "controller_verified": {"stdout": '{"incarnation": 2}'}}
-        known["controller_restore_incarnation"] = least
-        find = {"ansible.builtin.include_role": {"name": "controller", "tasks_from": "life"}, "vars": known}
-        say = {"ansible.builtin.debug": {"msg": "life {{ controller_new_life }}."}}
-        controllers = {f"c{n}": {"controller_member": n} for n in (1, 2)}
-        status, said = self.role(inventory(controllers, {}), "controllers", find, say)
-        lives = set(re.findall(r"life (\d+)\.", said))
-        self.assertEqual(status == 0, len(lives) == 1, said)
-        return int(lives.pop()) if status == 0 else said
-
-    def test_a_new_incarnation_gets_a_number_above_all_used_ones(self):
-        self.assertEqual(self.life(), 3, "bare servers know of none but the backup's")
-        self.assertEqual(self.life(answered=4), 5)
-        self.assertEqual(self.life(noted=6, data=["controller"]), 7, "a run that broke off, when nobody answers any more")
-        self.assertEqual(self.life(noted=6, answered=9), 10)
-        self.assertEqual(self.life(noted=6, least=12), 12)
-        self.assertEqual(self.life(noted=12, least=12), 13, "the same run, repeated")
-
-    def test_data_without_a_known_incarnation_needs_a_number(self):
-        for data in ("controller/state", "controller.20260101T000000Z"):
-            said = self.life(data=[data])
-            self.assertIn("but there is data on c1. Start the controllers that can be started, or choose a number", str(said))
-        self.assertEqual(self.life(least=8), 8)
 
     def keep(self):
         """What a new data directory contains from the old ones; the folder belongs to one host."""

@@ -1,10 +1,12 @@
 //! The bugs that `--bug` plants. A missing sync is planted in the disk, which then ignores that call. The
-//! others are switches in Izar's code (`izar_common::planted_bugs`), which need the feature `planted`.
+//! others are switches in Izar's code (`izar_common::planted_bugs` and `izar_state::partner::bugs`), which need
+//! the feature `planted`.
 
 use std::fmt;
 
 use clap::ValueEnum;
 use izar_common::planted_bugs::PlantedBug as Switch;
+use izar_state::partner::bugs::PlantedSiteBug;
 
 use crate::faults::Fault;
 use crate::kernel;
@@ -28,6 +30,10 @@ pub enum Bug {
     SkipsResealing,
     ForgetsLostShipment,
     UnfitLeaderStays,
+    EndedLivesNotReturned,
+    RecoveryWaitsForMidnight,
+    ReturningSiteKeepsShare,
+    YoungerSiteWins,
 }
 
 /// Where a bug is planted.
@@ -35,6 +41,7 @@ enum Place {
     /// Syncs have no effect on the paths that this picks.
     Disk(fn(&str) -> bool),
     Code(&'static [Switch]),
+    Sites(PlantedSiteBug),
 }
 
 impl Bug {
@@ -55,6 +62,10 @@ impl Bug {
             Place::Code(switches) => izar_common::planted_bugs::plant(switches),
             #[cfg(not(feature = "planted"))]
             Place::Code(switches) => panic!("{switches:?} needs the feature `planted`"),
+            #[cfg(feature = "planted")]
+            Place::Sites(bug) => bug.plant(),
+            #[cfg(not(feature = "planted"))]
+            Place::Sites(bug) => panic!("{bug:?} needs the feature `planted`"),
         }
     }
 
@@ -85,6 +96,12 @@ impl Bug {
             Self::SkipsResealing => Place::Code(&[Switch::SkipsResealing]),
             Self::ForgetsLostShipment => Place::Code(&[Switch::ForgetsLostShipment]),
             Self::UnfitLeaderStays => Place::Code(&[Switch::UnfitLeaderStays]),
+            Self::EndedLivesNotReturned => Place::Sites(PlantedSiteBug::EndedLivesNotReturned),
+            Self::RecoveryWaitsForMidnight => {
+                Place::Sites(PlantedSiteBug::RecoveryWaitsForMidnight)
+            }
+            Self::ReturningSiteKeepsShare => Place::Sites(PlantedSiteBug::ReturningSiteKeepsShare),
+            Self::YoungerSiteWins => Place::Sites(PlantedSiteBug::YoungerSiteWins),
         }
     }
 }

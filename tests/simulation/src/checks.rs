@@ -2,5 +2,7 @@
 //! only means that there is no answer yet.
 
 pub mod data;
+pub mod export;
+pub mod quota;
 pub mod register;
 pub mod trail;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use izar_common::chat::{FinishReason, TokenUsage};
+use izar_common::clock::{Hlc, wall_ms};
 use izar_common::id::{ApiKeyId, ContextId, Hash, ItemId, TurnId};
 use izar_common::wire::Extensible;
 use izar_common::wire::level;
@@ -24,13 +25,13 @@ use izar_state::turns::{TurnOpening, TurnOutcome, TurnQuotaCheckInputs};
 use izar_state::{ReplicatedState, Standing, Tenant, retention};
 use rand::prelude::*;
 
-use crate::checks::data;
 use crate::checks::register::Access;
+use crate::checks::{data, quota};
 use crate::controller::Controller;
 use crate::history::pick;
 use crate::ledger::{BRIEF_HOURS, Key, Look, Owner, Thing, Told, Turn, Wipe, ledger};
 use crate::trace::{self, fail};
-use crate::world::World;
+use crate::world::{SITE_NAMES, World};
 use crate::{commands, kernel};
 
 /// The prompt's and the answer's tokens of every turn.
@@ -43,7 +44,7 @@ pub fn run(world: &World) {
     let has_large_files = world.plan.has_large_files;
     world.wait_until(|| world.is_set_up());
     while !world.have_clients_ended.load(SeqCst) {
-        let serving = world.those(|server| server.is_serving());
+        let serving = world.those(|server| server.is_serving() && !server.is_retired);
         if let Some(process) = serving
             .choose(&mut random)
             .and_then(|id| world.with(*id, |it| it.process.clone()))
@@ -71,6 +72,11 @@ pub fn run(world: &World) {
 }
 
 async fn call(controller: &Controller, has_large_files: bool) -> anyhow::Result<()> {
+    let gate = controller.sites.admission_gate();
+    let _work = gate.track_work();
+    if let Some(reason) = gate.admission().refusal() {
+        anyhow::bail!(reason);
+    }
     match rand::random_range(0..100) {
         0..10 => write_register(controller).await,
         10..20 => read_register(controller).await,
@@ -83,6 +89,7 @@ async fn call(controller: &Controller, has_large_files: bool) -> anyhow::Result<
         70..73 => revoke_key(controller).await,
         73..78 => use_key(controller).await,
         78 => wipe(controller, any_user()).await,
+        79..82 if ledger().meters > 0 => quota::spend_any(controller).await,
         _ => commands::propose_any(controller).await,
     }
 }
@@ -98,7 +105,7 @@ pub fn model(number: usize) -> String {
 }
 
 /// The register is a setting that sites do not share: the time for which an agent drains.
-fn register(life: u8) -> izar_common::id::NodeId {
+fn register(life: usize) -> izar_common::id::NodeId {
     name(&format!("register-{life}"))
 }
 
@@ -168,18 +175,7 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
 
     let mut opening = controller.opening(owner.name());
     let turn = opening.turn;
-    let number = {
-        let turns = &mut ledger().turns;
-        turns.push(Turn {
-            id: turn,
-            born: kernel::now(),
-            is_refused: false,
-            opened: None,
-            finished: None,
-        });
-        turns.len() - 1
-    };
-    opening.deployment = name(&model(number));
+    let number = add_turn(&mut opening);
     opening.admission_terms.link = is_stored.then(|| TurnConversationLink {
         context: ContextId(first.as_ref().map_or(turn, |it| it.id)),
         parent: first.as_ref().map(|it| it.id),
@@ -192,7 +188,7 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
     // Only a text of several sectors can be torn.
     let bytes = pick(&mut rand::rng(), &[40, 1_500]);
     let thing = is_stored.then(|| add_thing(controller, turn, owner, root, bytes));
-    // end-users.md: a turn that is stored below level 3 has no user.
+    // encryption.md: a turn that is stored below level 3 has no user.
     if let Some(index) = thing.filter(|_| root.is_none())
         && controller.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_3
         && let Some(user) = any_user()
@@ -224,20 +220,50 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
     controller.propose(end).await?;
     ledger().turns[number].finished = Some(Told::now(controller.site));
     let Some(index) = thing else { return Ok(()) };
-    note_stored(controller, index, false);
+    note_stored(controller, index, None);
     if is_strict {
+        // sites.md: nothing waits for a site that is lost or away.
+        let waits = controller
+            .raft
+            .state()
+            .read(|state| state.check_partner_wait(PartnerReplicationMode::Strict));
+        // While the other site leaves or returns, a late acknowledgement is only recorded.
+        let is_excused = || {
+            let state = controller.raft.state();
+            state.read(|state| state.is_only_site_in_service())
+        };
+        let was_excused = is_excused();
         controller
             .sites
             .confirm_turn(turn, PartnerReplicationMode::Strict)
             .await?;
-        note_stored(controller, index, true);
+        if waits != Ok(false) && !was_excused && !is_excused() {
+            note_stored(controller, index, controller.partner());
+        }
     }
     Ok(())
+}
+
+/// Enters a turn into the ledger, and gives it a model of its own. Returns its number.
+pub fn add_turn(opening: &mut TurnOpening) -> usize {
+    let turns = &mut ledger().turns;
+    let number = turns.len();
+    opening.deployment = name(&model(number));
+    turns.push(Turn {
+        id: opening.turn,
+        born: kernel::now(),
+        is_refused: false,
+        opened: None,
+        finished: None,
+        spending: None,
+    });
+    number
 }
 
 async fn upload(controller: &Controller, is_large: bool) -> anyhow::Result<()> {
     data::catch_up(controller).await?;
     let owner = pick(&mut rand::rng(), &Owner::ALL);
+    authenticate(controller, owner)?;
     let bytes = rand::random_range(30..if is_large { 300_000 } else { 3_000 });
     let mut part = controller.file(owner.name());
     let index = add_thing(controller, part.item.id.0, owner, None, bytes);
@@ -255,7 +281,7 @@ async fn upload(controller: &Controller, is_large: bool) -> anyhow::Result<()> {
     controller
         .propose(Command::Items(items::ItemCommand::Put(part, sealed)))
         .await?;
-    note_stored(controller, index, false);
+    note_stored(controller, index, None);
     controller.propose(tag).await
 }
 
@@ -287,6 +313,8 @@ async fn erase(controller: &Controller) -> anyhow::Result<()> {
     let stored = |thing: &Thing| !thing.stored.is_empty() && !thing.is_erasure_asked;
     let index = any(stored).context("there is nothing to erase")?;
     let index = ledger().things[index].root;
+    let owner = ledger().things[index].owner;
+    authenticate(controller, owner)?;
     ledger().things[index].is_erasure_asked = true;
     let thing = ledger().things[index].clone();
 
@@ -375,7 +403,7 @@ async fn revoke_key(controller: &Controller) -> anyhow::Result<()> {
 async fn use_key(controller: &Controller) -> anyhow::Result<()> {
     let (_, key) = any_key()?;
     let look = Look::now(controller.site, false);
-    // leaked-key.md: below level 3, only the check after catching up protects a change.
+    // administrators.md: below level 3, only the check after catching up protects a change.
     if controller
         .raft
         .state()
@@ -414,11 +442,16 @@ async fn use_key(controller: &Controller) -> anyhow::Result<()> {
 
 /// Creates a key of the project that has its tenant's name.
 pub fn key(id: &str, tenant: &str) -> Command {
+    key_created_at(id, tenant, wall_ms())
+}
+
+pub fn key_created_at(id: &str, tenant: &str, created_ms: u64) -> Command {
     let Command::CreateKey(mut key) = fixture::create_key(id) else {
         unreachable!("the fixture creates a key");
     };
     key.tenant = name(tenant);
     key.project = name(tenant);
+    key.created = Hlc::from_ms(created_ms);
     Command::CreateKey(key)
 }
 
@@ -439,6 +472,13 @@ pub fn finished() -> TurnOutcome {
 /// One of two end users, or none.
 pub fn any_user() -> Option<EndUserDigest> {
     rand::random_bool(0.7).then(|| EndUserDigest([rand::random_range(0..2); 14]))
+}
+
+/// The state does not check the key of a change to items, and a site that began empty may not know it yet.
+fn authenticate(controller: &Controller, owner: Owner) -> anyhow::Result<()> {
+    let config = controller.raft.config().borrow().clone();
+    anyhow::ensure!(config.keys.contains_key(owner.name()), "the key is unknown");
+    Ok(())
 }
 
 fn any_key() -> anyhow::Result<(usize, Key)> {
@@ -498,19 +538,26 @@ async fn seal(controller: &Controller, index: usize) -> anyhow::Result<Vec<u8>> 
     Ok(sealed)
 }
 
-fn note_stored(controller: &Controller, index: usize, is_replicated: bool) {
+fn note_stored(controller: &Controller, index: usize, replicated_to: Option<usize>) {
     let thing = &mut ledger().things[index];
     thing.stored.push(Told {
-        is_replicated,
+        replicated_to,
         ..Told::now(controller.site)
     });
     trace::note(format_args!(
-        "has stored {} (replicated: {is_replicated})",
-        thing.describe(index)
+        "has stored {} (replicated: {})",
+        thing.describe(index),
+        replicated_to.is_some()
     ));
 }
 
 impl Controller {
+    /// The site that its configuration names as the other one.
+    fn partner(&self) -> Option<usize> {
+        let partner = &self.config.partner.as_ref()?.site;
+        SITE_NAMES.iter().position(|site| *site == partner.as_str())
+    }
+
     /// Succeeds only if the command has taken effect.
     pub async fn propose(&self, command: Command) -> anyhow::Result<()> {
         match self.raft.propose(command).await? {

@@ -138,6 +138,7 @@ commands! {
     Audit(AuditCommand::Checkpoint) => Source::Controller,
     Audit(AuditCommand::Calls) => Drawn(Draw::record_call),
     Audit(AuditCommand::NoteEstimate) => Drawn(Draw::note_estimate),
+    Audit(AuditCommand::NoteTruncation) => Drawn(Draw::note_truncation),
     Audit(AuditCommand::DescribedCalls) => Drawn(Draw::record_call),
     Audit(AuditCommand::Refusals) => Drawn(Draw::count_refusals),
     Audit(AuditCommand::Text) => Drawn(Draw::record_text),
@@ -162,11 +163,14 @@ commands! {
     NoteBackup => Operator,
     History(BackupLineageCommand::BeginBackup) => Operator,
     History(BackupLineageCommand::NoteForeign) => Drawn(Draw::note_foreign_backups),
+    History(BackupLineageCommand::NoteWeights) => Drawn(Draw::note_weights),
 
     Sites(PartnerSiteCommand::Pair) => Source::Controller,
     Sites(PartnerSiteCommand::Meet) => Source::Controller,
+    Sites(PartnerSiteCommand::Join) => Source::Controller,
     Sites(PartnerSiteCommand::Merge) => Source::Controller,
     Sites(PartnerSiteCommand::Acknowledge) => Source::Controller,
+    Sites(PartnerSiteCommand::Trails) => Source::Controller,
     Sites(PartnerSiteCommand::Level) => Source::Controller,
     Sites(PartnerSiteCommand::StopWaiting) => Source::Controller,
     Sites(PartnerSiteCommand::HandOver) => Drawn(Draw::spend_quota),
@@ -175,7 +179,13 @@ commands! {
     Sites(PartnerSiteCommand::Drill) => Drawn(Draw::plan_drill),
     Sites(PartnerSiteCommand::NoteRival) => Drawn(Draw::note_rival),
     Sites(PartnerSiteCommand::TakeBack) => Drawn(Draw::take_back),
+    Sites(PartnerSiteCommand::AcceptLack) => Drawn(Draw::accept_lack),
+    Sites(PartnerSiteCommand::AwaitLacks) => Drawn(Draw::await_lacks),
     Sites(PartnerSiteCommand::DeclareLost) => Operator,
+    Sites(PartnerSiteCommand::Leave) => Operator,
+    Sites(PartnerSiteCommand::Retire) => Operator,
+    Sites(PartnerSiteCommand::NoteRetired) => Source::Controller,
+    Sites(PartnerSiteCommand::NoteComplete) => Source::Controller,
 }
 
 pub fn names() -> impl Iterator<Item = &'static str> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use izar_admin_types::master_key::MasterKeyReport;
+use izar_cluster::audit::AuditTrail;
 use izar_cluster::dates::SiteClockTracker;
 use izar_cluster::kms::Keyring;
 use izar_cluster::problems::ProblemRegistry;
@@ -68,6 +69,7 @@ pub struct Controller {
     pub config: Arc<Config>,
     pub raft: RaftHandle,
     pub sites: PartnerSiteLink,
+    pub audit: AuditTrail,
     pub keyring: Keyring,
     pub master_key: Arc<MasterKey>,
     pub models: blob::BlobStore,
@@ -240,6 +242,7 @@ async fn start(site: usize) -> anyhow::Result<(ControllerNode, Controller)> {
         config: Arc::new(config),
         raft: node.member.raft.clone(),
         sites: node.cluster.partner_link.clone(),
+        audit: node.cluster.audit.clone(),
         keyring: node.cluster.keyring.clone(),
         master_key: node.member.keys.master_key.clone(),
         models: node.member.models.clone(),

@@ -38,7 +38,7 @@ const BRANCHES: &[&str] = &[
     "fetched audit segments from other controllers",
     "removed expired audit segments",
     "resealing stored data under the new master key",
-    "a clock cannot be trusted; see docs/clocks.md",
+    "a clock cannot be trusted; see docs/operating.md#clocks",
     "problem with the other site",
 ];
 
@@ -55,7 +55,11 @@ pub fn print(counts: &BTreeMap<String, u64>) -> bool {
         ),
         (
             "procedures",
-            Task::ALL.iter().map(|it| format!("{it:?}")).collect(),
+            Task::ORDINARY
+                .iter()
+                .chain(Task::FOR_TWO_SITES)
+                .map(|it| format!("{it:?}"))
+                .collect(),
         ),
         (
             "commands that took effect, once for each replica",

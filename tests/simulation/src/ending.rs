@@ -14,13 +14,14 @@ use izar_state::command::Command;
 use izar_state::site_date::{ClockConfirmation, SiteClockOrAuditExpiryCommand};
 use izar_state::sites::feed::CrossSiteRowId;
 
+use crate::checks::export::Export;
 use crate::checks::{data, register, trail};
 use crate::controller::Controller;
 use crate::faults::{self, is_ready};
 use crate::ledger::{Look, ledger};
 use crate::trace::{self, fail, tell};
 use crate::world::{SITE_NAMES, ServerId, World};
-use crate::{clients, kernel, sick};
+use crate::{clients, kernel, operator, sick};
 
 /// How long the operator may need for the procedure that is under way. It can have many restarts.
 const FINISH_WITHIN: Duration = Duration::from_secs(300);
@@ -65,6 +66,7 @@ pub fn run(world: &World, operator: JoinHandle<()>, clients: JoinHandle<()>) {
             world.call(world.members(site)[0], confirm_date)
         });
     }
+    operator::quotas::check_none_is_stranded(world);
     settle(world);
     if world.plan.has_sick_phase {
         sick::run(world);
@@ -74,26 +76,36 @@ pub fn run(world: &World, operator: JoinHandle<()>, clients: JoinHandle<()>) {
     // Everything is now said to be on disk, and erased texts to be gone from it.
     if rand::random_bool(0.3) {
         tell("all servers: power cut");
-        world
-            .sites()
-            .for_each(|site| faults::cut_site(world, site, Duration::ZERO));
+        for site in world.sites() {
+            faults::cut_site(world, site, Duration::ZERO);
+        }
         await_service(world);
         settle(world);
     }
 
+    for site in world.sites() {
+        witness_trail(world, site);
+    }
     for id in members(world) {
+        let site = world.with(id, |server| server.site);
         within(
             SETTLE_WITHIN,
             "something that clients were told does not hold",
             || world.call(id, check_all),
         );
+        within(SETTLE_WITHIN, "the audit trail is not whole", || {
+            let look = Look::now(site, true);
+            let export = Export::of(world, id)?;
+            trail::check_records(&export, &world.name(id), look)?;
+            export.check().context(world.name(id))
+        });
         within(SETTLE_WITHIN, "erased data stays on a disk", || {
-            let (site, machine) = world.with(id, |server| (server.site, server.machine));
+            let machine = world.with(id, |server| server.machine);
             let disk = kernel::with(|kernel| kernel.machine(machine).disk.image());
             data::check_no_trace(&disk, Look::now(site, true)).context(world.name(id))
         });
     }
-    check_registers(world);
+    check_registers();
 }
 
 /// Repeats an attempt until it succeeds, and fails the history if that takes too long.
@@ -106,6 +118,25 @@ pub fn within(limit: Duration, failure: &str, mut attempt: impl FnMut() -> anyho
         trace::note(format_args!("waiting: {error:#}"));
         sleep(TRY_EVERY);
     }
+}
+
+/// Repeats an attempt while the faults strike, and fails the history unless it succeeds soon after them.
+pub fn eventually(world: &World, failure: &str, mut attempt: impl FnMut() -> anyhow::Result<()>) {
+    while !world.have_faults_ended.load(SeqCst) {
+        match attempt() {
+            Ok(()) => return,
+            Err(error) => trace::note(format_args!("waiting: {error:#}")),
+        }
+        sleep(TRY_EVERY / 2);
+    }
+    within(world.plan.under_load(SETTLE_WITHIN), failure, attempt);
+}
+
+/// Notes the audit records that a site can export now.
+pub fn witness_trail(world: &World, site: usize) {
+    eventually(world, "a site cannot export its audit trail", || {
+        Export::of(world, world.any_member(site)).map(|export| export.witness())
+    });
 }
 
 fn members(world: &World) -> Vec<ServerId> {
@@ -121,7 +152,7 @@ fn await_service(world: &World) {
     });
 }
 
-/// clocks.md: if the clocks are right and the date does not follow them, the operator confirms it.
+/// operating.md#clocks: if the clocks are right and the date does not follow them, the operator confirms it.
 async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
     controller.raft.read_index().await?;
     let clock_ms = wall_ms();
@@ -148,13 +179,20 @@ async fn confirm_date(controller: Controller) -> anyhow::Result<()> {
     )));
     controller
         .administer("confirm the date".into(), command)
-        .await
+        .await?;
+    // Until the site has noticed that its clocks were corrected, there is nothing to confirm.
+    let date = controller.dates.date();
+    ensure!(
+        date.is_some_and(|date| date.agrees_with_clock(wall_ms())),
+        "the confirmation had no effect"
+    );
+    Ok(())
 }
 
 fn settle(world: &World) {
-    if world.sites().len() == 2 {
+    if let [one, other] = world.sites()[..] {
         within(SETTLE_WITHIN, "the sites do not converge", || {
-            compare_sites(world)
+            compare_sites(world, [one, other])
         });
     }
     for site in world.sites() {
@@ -164,8 +202,8 @@ fn settle(world: &World) {
     }
 }
 
-fn compare_sites(world: &World) -> anyhow::Result<()> {
-    let [one, other] = [0, 1].map(|site| world.members(site)[0]);
+fn compare_sites(world: &World, sites: [usize; 2]) -> anyhow::Result<()> {
+    let [one, other] = sites.map(|site| world.members(site)[0]);
     let compare = async |controller: Controller| Ok(controller.sites.compare_digests().await?);
     let comparison = world.call(one, compare)?;
     ensure!(comparison.unsettled == 0, "{comparison:?}");
@@ -219,7 +257,7 @@ fn compare_sites(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// clocks.md: a conversation that a site stores under an unconfirmed date can outlast its retention there.
+/// operating.md#clocks: a conversation that a site stores under an unconfirmed date can outlast its retention there.
 fn may_outlast(name: &CrossSiteRowId) -> bool {
     let age = |id: &ContextId| Duration::from_millis(wall_ms().abs_diff(id.0.ms()));
     matches!(name, CrossSiteRowId::Exchange(_, id, _) if ledger().may_have_outlasted(age(id)))
@@ -254,17 +292,18 @@ async fn check_all(controller: Controller) -> anyhow::Result<()> {
     clients::read_register(&controller).await?;
     data::catch_up(&controller).await?;
     data::check_keys(&controller, look);
+    operator::check_settings(&controller);
     let things = ledger().things.len();
     for index in 0..things {
         data::read(&controller, index, look).await?;
     }
-    trail::check_charges(&controller, look)?;
-    trail::check_records(&controller, look).await
+    trail::check_charges(&controller, look)
 }
 
-fn check_registers(world: &World) {
+fn check_registers() {
     let all = ledger().accesses.clone();
-    for (site, life) in world.sites().flat_map(|site| [(site, 0), (site, 1)]) {
+    let registers: BTreeSet<_> = all.iter().map(|it| (it.site, it.life)).collect();
+    for (site, life) in registers {
         let own = all
             .iter()
             .filter(|access| (access.site, access.life) == (site, life));

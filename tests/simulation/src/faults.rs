@@ -25,6 +25,8 @@ const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 1_440 * MINUTE_MS;
 /// Faults of the first start end after this time, so that the sites get set up.
 const EARLY_FAULTS: Duration = Duration::from_secs(5);
+/// How often the faults begin again while the operator has procedures for two sites left.
+const MORE_ROUNDS: usize = 4;
 /// Leaps end when this much time has passed, long before the certificates expire.
 const LONGEST_HISTORY: Duration = Duration::from_secs(100 * 86_400);
 /// Long enough for a leader to compare the clocks, and then to remove what has expired.
@@ -101,6 +103,12 @@ pub fn run(world: &World) {
         Ok(())
     });
     strike_for(world, world.plan.duration);
+    // The procedures for two sites have many steps, and faults should reach the last ones too.
+    for _ in 0..MORE_ROUNDS {
+        if world.has_site_tasks.load(SeqCst) {
+            strike_for(world, world.plan.duration);
+        }
+    }
     tell("the faults end");
     world.have_faults_ended.store(true, SeqCst);
 }
@@ -403,6 +411,7 @@ impl<'a> Strike<'a> {
         let is_protected = self
             .world
             .sites()
+            .into_iter()
             .all(|site| self.world.members(site).iter().any(is_protected));
         ledger().note_wrong_clock(is_protected);
         let what = format!("clock off by {} minutes", ahead_ms / MINUTE_MS);
@@ -428,7 +437,7 @@ impl<'a> Strike<'a> {
             "all servers: {how} for {} minutes",
             ms / MINUTE_MS
         ));
-        for site in self.world.sites().filter(|_| is_off) {
+        for site in self.world.sites().into_iter().filter(|_| is_off) {
             cut_site(self.world, site, Duration::ZERO);
         }
         kernel::with(|kernel| kernel.leap(Duration::from_millis(ms.unsigned_abs())));
@@ -538,6 +547,9 @@ pub fn is_ready(world: &World, id: ServerId) -> anyhow::Result<()> {
             !raft.state().read(ReplicatedState::is_catching_up),
             "it waits for the other site"
         );
+        if let Some(reason) = controller.sites.admission_gate().admission().reason() {
+            anyhow::bail!(reason);
+        }
         raft.not_ready_reason()
             .map_or(Ok(()), |not_ready_reason| Err(not_ready_reason.into()))
     })

@@ -21,7 +21,7 @@ const CPU_LIMIT_S: u64 = 300;
 /// What a seed decides before anything runs. Each history has only some of the faults and tasks, so that
 /// those go deep instead of masking each other.
 pub struct Plan {
-    /// The number of controllers that each site begins with.
+    /// The number of controllers that each site begins with. With [`Task::JoinLate`], the second begins later.
     pub sizes: Vec<usize>,
     pub tick_ms: u64,
     /// How long threads wait for a processor at most, from the first start to the last check.
@@ -44,9 +44,7 @@ pub struct Plan {
 
 pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
     let _ = setrlimit(Resource::RLIMIT_CPU, CPU_LIMIT_S, CPU_LIMIT_S + 1);
-    let mut random = SmallRng::seed_from_u64(seed);
-    let epoch = FIRST_DAY + Duration::from_secs(random.random_range(0..86_400));
-    let mut plan = Plan::draw(&mut random);
+    let (mut random, epoch, mut plan) = draw(seed);
     kernel::boot(random.random(), epoch);
     trace::begin(plan.shape(), is_verbose);
     izar_consensus::raft::set_apply_observer(commands::count);
@@ -71,10 +69,33 @@ pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> ! {
     trace::end(None)
 }
 
+/// Whether the operator of this seed follows a procedure for two sites.
+pub fn has_site_task(seed: u64) -> bool {
+    let (.., plan) = draw(seed);
+    plan.tasks.iter().any(|it| Task::FOR_TWO_SITES.contains(it))
+}
+
+/// Returns the seed's generator, the Unix time at which its history begins, and its plan.
+fn draw(seed: u64) -> (SmallRng, Duration, Plan) {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let epoch = FIRST_DAY + Duration::from_secs(random.random_range(0..86_400));
+    let plan = Plan::draw(&mut random);
+    (random, epoch, plan)
+}
+
 impl Plan {
     /// Extends a time limit by the waits for a processor, of which a restart has about a thousand.
     pub fn under_load(&self, limit: Duration) -> Duration {
         limit + 1_000 * self.load
+    }
+
+    /// Whether a clock can be wrong while a site has no replicated date.
+    pub fn may_lack_date(&self) -> bool {
+        let is_clock = |fault: &Fault| matches!(fault, Fault::ClockAhead | Fault::ClockBehind);
+        let installs_a_site = self.tasks.iter().any(|task| task.may_install_a_site());
+        self.has_early_faults
+            || self.tasks.contains(&Task::RaiseLevel)
+            || (installs_a_site && self.faults.iter().any(is_clock))
     }
 
     fn draw(random: &mut SmallRng) -> Self {
@@ -96,14 +117,14 @@ impl Plan {
             _ => pick(random, &[20, 50, 100, 100, 100, 100]),
         };
         let kinds = random.random_range(2..=8);
-        let mut faults: Vec<_> = Fault::ALL.choose_multiple(random, kinds).copied().collect();
+        let mut faults: Vec<_> = Fault::ALL.sample(random, kinds).copied().collect();
         // Only a power cut shows what was not synced.
         faults.push(pick(
             random,
             &[Fault::PowerCut, Fault::PowerCutAtWrite, Fault::SitePowerCut],
         ));
         let tasks = random.random_range(0..=3);
-        Self {
+        let mut plan = Self {
             sizes,
             tick_ms,
             load: Duration::from_millis(load_ms),
@@ -111,10 +132,32 @@ impl Plan {
             faults,
             has_early_faults: random.random_bool(0.25),
             duration: Duration::from_secs(random.random_range(6..=20)),
-            tasks: Task::ALL.choose_multiple(random, tasks).copied().collect(),
+            tasks: Task::ORDINARY.sample(random, tasks).copied().collect(),
             call_every: Duration::from_millis(pick(random, &[60, 120, 120, 250])),
             has_large_files: random.random_bool(0.25),
             has_sick_phase: random.random_bool(0.35),
+        };
+        if plan.sizes.len() == 2 {
+            plan.add_site_tasks(random);
+        }
+        plan
+    }
+
+    fn add_site_tasks(&mut self, random: &mut SmallRng) {
+        let count = pick(random, &[0, 1, 1, 1, 2, 2]);
+        for task in Task::FOR_TWO_SITES.sample(random, count) {
+            // The other procedures need the second site.
+            let last = match task {
+                Task::JoinLate => self
+                    .tasks
+                    .iter()
+                    .take_while(|it| Task::ORDINARY.contains(it))
+                    .count(),
+                _ => self.tasks.len(),
+            };
+            let joined = self.tasks.iter().position(|it| *it == Task::JoinLate);
+            let first = joined.map_or(0, |at| at + 1);
+            self.tasks.insert(random.random_range(first..=last), *task);
         }
     }
 

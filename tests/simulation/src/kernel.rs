@@ -19,7 +19,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 pub use calls::threads::power_off;
 use descriptors::Descriptors;
@@ -149,7 +149,12 @@ pub fn now() -> Duration {
     with(Kernel::read_time)
 }
 
-/// The same without leaps: the time for which the machines could run.
+/// What a correct wall clock shows.
+pub fn true_wall_time() -> Duration {
+    with(|kernel| kernel.epoch + kernel.read_time())
+}
+
+/// [`now`] without leaps: the time for which the machines could run.
 pub fn running_time() -> Duration {
     with(|kernel| kernel.now - kernel.leapt)
 }

@@ -2,20 +2,27 @@
 //!
 //! Every exception that the manual makes to a promise is in this file, with the page that makes it.
 
+mod copies;
+
+use std::collections::BTreeSet;
 use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_common::id::{ApiKeyId, TurnId};
+use izar_state::partner::losses::DeclaredSiteOutage;
+use izar_state::turns::usage::CalendarDay;
 use izar_state::turns::user::EndUserDigest;
 
 use crate::checks::register::Access;
 use crate::kernel::{self, ProcessId};
+use copies::SiteEvents;
+pub use copies::{Salvage, SiteEvent};
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// How long the tenant `Brief` keeps conversations, and how long audit records are kept.
 pub const BRIEF_HOURS: u32 = 1;
 const AUDIT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
-/// clocks.md, "What cannot be noticed": wrong clocks can make data expire this much earlier.
+/// operating.md#clocks, "What cannot be noticed": wrong clocks can make data expire this much earlier.
 const CLOCK_ALLOWANCE: Duration = Duration::from_secs(35 * 60);
 
 static LEDGER: LazyLock<Mutex<Ledger>> = LazyLock::new(Mutex::default);
@@ -34,7 +41,13 @@ pub struct Ledger {
     pub keys: Vec<Key>,
     /// The reads and writes of each site's registers. Each write is also an audited act.
     pub accesses: Vec<Access>,
-    pub restore: Option<Restore>,
+    site_events: SiteEvents,
+    /// The audit records that a surviving site has exported.
+    pub exported: BTreeSet<String>,
+    /// How many meters there are. See `checks::quota`.
+    pub meters: usize,
+    /// The latest declaration of a site that then returned with its disks.
+    pub repaired_after: Option<DeclaredSiteOutage>,
     /// The controller of each call that has no answer yet.
     pub running_calls: Vec<ProcessId>,
     has_had_wrong_clock: bool,
@@ -49,8 +62,8 @@ pub struct Ledger {
 pub struct Told {
     pub site: usize,
     pub at: Duration,
-    /// The client was also told that the other site has it.
-    pub is_replicated: bool,
+    /// The other site, if the client was also told that it has it.
+    pub replicated_to: Option<usize>,
 }
 
 /// A read, or another call whose answer is judged.
@@ -105,6 +118,17 @@ pub struct Turn {
     pub is_refused: bool,
     pub opened: Option<Told>,
     pub finished: Option<Told>,
+    pub spending: Option<Spending>,
+}
+
+/// What a turn takes from a quota.
+#[derive(Clone, Copy)]
+pub struct Spending {
+    pub meter: usize,
+    pub day: CalendarDay,
+    pub site: usize,
+    /// No surviving site knew it when one took over the rest of the quota.
+    pub is_unknown: bool,
 }
 
 #[derive(Clone)]
@@ -115,23 +139,12 @@ pub struct Key {
     pub revoked: Vec<Told>,
 }
 
-/// A site was restored. A history has one restore at most.
-#[derive(Debug, Clone, Copy)]
-pub struct Restore {
-    pub site: usize,
-    pub backup_began: Duration,
-    /// When the backup with the newest list of erasures began.
-    pub list_began: Duration,
-    /// When the site's old controllers had all stopped.
-    pub at: Duration,
-}
-
 impl Told {
     pub fn now(site: usize) -> Self {
         Self {
             site,
             at: kernel::now(),
-            is_replicated: false,
+            replicated_to: None,
         }
     }
 }
@@ -170,9 +183,17 @@ impl Ledger {
         self.was_date_unprotected |= !is_date_replicated;
     }
 
+    pub fn note(&mut self, event: SiteEvent) {
+        self.site_events.push(kernel::now(), event);
+    }
+
+    pub fn was_a_site_lost(&self) -> bool {
+        self.site_events.losses(Duration::MAX).next().is_some()
+    }
+
     /// Whether a look must reflect what was told.
     pub fn binds(&self, told: &Told, look: Look) -> bool {
-        self.binds_after(told, look, |restore| restore.backup_began)
+        self.binds_after(told, look, |kept| kept.backup_began)
     }
 
     /// The answer that obliges a look to find a thing.
@@ -189,9 +210,9 @@ impl Ledger {
     /// The answer that forbids a look to find a thing.
     pub fn promise_to_forget(&self, index: usize, look: Look) -> Option<Told> {
         let thing = &self.things[index];
-        // access.md, "Erasure": a restore undoes the erasures after the newest list.
-        let binds = |told: &Told| self.binds_after(told, look, |restore| restore.list_began);
-        // access.md, "What an erasure covers": all that the site has stored when it applies the erasure.
+        // encryption.md: a restore undoes the erasures after the newest list.
+        let binds = |told: &Told| self.binds_after(told, look, |kept| kept.list_began);
+        // encryption.md: an erasure covers all that the site has stored when it applies the erasure.
         let covering = |wipe: &Wipe| {
             let done = wipe.done.filter(|_| thing.owner == Owner::Wiped)?;
             let before_wipe = Look {
@@ -216,7 +237,7 @@ impl Ledger {
 
     /// Whether an audit record of this age must still exist.
     pub fn is_within_audit_retention(&self, born: Duration) -> bool {
-        // clocks.md: below feature level 3, what is written under a wrong clock ages by that clock.
+        // operating.md#clocks: below feature level 3, what is written under a wrong clock ages by that clock.
         !self.was_date_unprotected && kernel::now() - born < AUDIT_RETENTION - self.allowance()
     }
 
@@ -225,26 +246,50 @@ impl Ledger {
         self.was_date_confirmed && self.is_overdue(age)
     }
 
-    /// How often a site was restored before this time.
-    pub fn life_at(&self, site: usize, at: Duration) -> u8 {
-        let is_restored = self.restore.is_some_and(|it| it.site == site && it.at < at);
-        is_restored.into()
+    /// The calls that a meter was granted in a day, without those that no surviving site knew.
+    pub fn known_spending(&self, meter: usize, day: CalendarDay) -> usize {
+        let calls = self.calls(meter, day);
+        calls
+            .filter(|(turn, spending)| turn.opened.is_some() && !spending.is_unknown)
+            .count()
     }
 
-    fn binds_after(&self, told: &Told, look: Look, cut: impl Fn(&Restore) -> Duration) -> bool {
-        // backup.md, "Restore": everything after the backup is gone, unless the other site brings it back.
-        let is_undone = self.restore.is_some_and(|restore| {
-            restore.site == told.site && (cut(&restore)..restore.at).contains(&told.at)
-        });
-        // sites.md: by default nothing waits for the other site, so it binds only once they have caught up.
-        let has_arrived = look.is_final || (told.site == look.site && !is_undone);
-        told.at < look.began && has_arrived && (!is_undone || told.is_replicated)
+    /// The calls that a meter may have been charged in a day.
+    pub fn possible_spending(&self, meter: usize, day: CalendarDay) -> usize {
+        let calls = self.calls(meter, day);
+        calls.filter(|(turn, _)| !turn.is_refused).count()
     }
 
-    /// access.md: an erasure spares only what its own site stores afterwards.
+    /// How often a site was lost before this time.
+    pub fn life_at(&self, site: usize, at: Duration) -> usize {
+        let losses = self.site_events.losses(at);
+        losses.filter(|lost| *lost == site).count()
+    }
+
+    fn calls(&self, meter: usize, day: CalendarDay) -> impl Iterator<Item = (&Turn, Spending)> {
+        let turns = self.turns.iter();
+        turns
+            .filter_map(|turn| Some((turn, turn.spending?)))
+            .filter(move |(_, spending)| (spending.meter, spending.day) == (meter, day))
+    }
+
+    /// backup.md, "Restore": everything after the backup is gone, unless the other site brings it back.
+    /// sites.md: by default nothing waits for the other site, so it binds only once they have caught up.
+    fn binds_after(&self, told: &Told, look: Look, cut: impl Fn(&Salvage) -> Duration) -> bool {
+        // The life that acknowledged may have ended before the client was told.
+        let replicated_to = told.replicated_to.filter(|_| look.is_final);
+        let told = Told {
+            replicated_to,
+            ..*told
+        };
+        let holders = self.site_events.holders(&told, look.began, cut);
+        told.at < look.began && holders.iter().any(|it| look.is_final || *it == look.site)
+    }
+
+    /// encryption.md: an erasure spares only what its own site stores afterwards.
     fn may_be_wiped(&self, root: &Thing) -> bool {
         let spares =
-            |done: Told| done.site == root.site && done.at < root.born && self.restore.is_none();
+            |done: Told| done.site == root.site && done.at < root.born && !self.was_a_site_lost();
         self.wipes_over(root)
             .any(|wipe| !wipe.done.is_some_and(spares))
     }
@@ -255,7 +300,7 @@ impl Ledger {
     }
 
     fn may_have_expired(&self, root: &Thing, look: Look) -> bool {
-        // clocks.md: below feature level 3 the clock decides, and after a restore it hides overdue conversations.
+        // operating.md#clocks: below feature level 3 the clock decides, and after a restore it hides overdue conversations.
         let goes_by_clock = self.was_date_unprotected
             || (self.has_had_wrong_clock
                 && !look.is_final

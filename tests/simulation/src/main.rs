@@ -8,7 +8,7 @@
 //!                                               └─ ending    ends the faults, and holds the sites to the ledger
 //!                         world: servers, each running a controller ─ kernel: threads, clocks, network, disks
 //! ```
-//! docs/reliability.md says what is checked, and what is left out.
+//! docs/simulation.md says what is checked, and what is left out.
 #![deny(unsafe_code)]
 
 mod agent;
@@ -51,6 +51,9 @@ struct Arguments {
     /// Begin no more seeds after this time
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=525_600))]
     minutes: Option<u64>,
+    /// Skip the seeds in which the operator follows no procedure for two sites
+    #[arg(long, conflicts_with = "seed")]
+    site_procedures: bool,
     /// How many histories run at once
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: u16,

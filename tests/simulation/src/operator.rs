@@ -2,7 +2,11 @@
 //!
 //! A step that fails is repeated. `ending` fails the history if the operator is not done soon after the faults.
 
+mod losses;
+mod partners;
+pub mod quotas;
 pub mod restore;
+mod sites;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
@@ -17,13 +21,13 @@ use izar_common::wire::{Extensible, level};
 use izar_state::cluster::members::{self, Addresses, MembershipChange, RaftMemberStage};
 use izar_state::command::Command;
 use izar_state::fixture::name;
-use izar_state::{Project, ReplicatedState, Tenant};
+use izar_state::{ApiKeyStatus, Project, ReplicatedState, Tenant};
 
 use crate::controller::Controller;
 use crate::history::pick;
 use crate::ledger::{BRIEF_HOURS, Owner};
 use crate::trace::{self, tell};
-use crate::world::{MasterKeys, SITE_NAMES, ServerId, World};
+use crate::world::{MasterKeys, SITE_NAMES, Server, ServerId, World};
 use crate::{clients, commands};
 
 /// Longer than any history, so that these conversations must never expire.
@@ -37,16 +41,42 @@ pub enum Task {
     RemoveController,
     BackUpAndRestore,
     ReplaceMasterKey,
+    /// The second site is added while the first one serves.
+    JoinLate,
+    LeaveAndReturn,
+    /// A site is switched off and declared lost, and returns with its disks.
+    DeclareAndRepair,
+    /// Mostly, a site with a new name then joins.
+    Retire,
+    /// Each is reinstalled or restored before the other is lost.
+    LoseEachSite,
+    /// One is restored, and the other is reinstalled.
+    LoseBothSites,
 }
 
 impl Task {
-    pub const ALL: &[Self] = &[
+    pub const ORDINARY: &[Self] = &[
         Self::RaiseLevel,
         Self::AddController,
         Self::RemoveController,
         Self::BackUpAndRestore,
         Self::ReplaceMasterKey,
     ];
+    pub const FOR_TWO_SITES: &[Self] = &[
+        Self::JoinLate,
+        Self::LeaveAndReturn,
+        Self::DeclareAndRepair,
+        Self::Retire,
+        Self::LoseEachSite,
+        Self::LoseBothSites,
+    ];
+
+    pub fn may_install_a_site(self) -> bool {
+        matches!(
+            self,
+            Self::JoinLate | Self::Retire | Self::LoseEachSite | Self::LoseBothSites
+        )
+    }
 }
 
 pub fn run(world: &World) {
@@ -56,20 +86,48 @@ pub fn run(world: &World) {
     // The other tasks need a higher level than the first.
     let mut tasks = world.plan.tasks.clone();
     tasks.sort_by_key(|task| *task != Task::RaiseLevel);
-    for task in &tasks {
+    for (done, task) in tasks.iter().enumerate() {
+        let has_site_tasks = tasks[done..]
+            .iter()
+            .any(|it| Task::FOR_TWO_SITES.contains(it));
+        world.has_site_tasks.store(has_site_tasks, SeqCst);
         pause(world.plan.duration / tasks.len() as u32 / 2);
         if world.have_faults_ended.load(SeqCst) && *task != Task::RaiseLevel {
             return;
         }
-        let site = rand::random_range(world.sites());
-        match task {
-            Task::RaiseLevel => raise_level(world),
-            Task::AddController => add_controller(world, site),
-            Task::RemoveController => remove_controller(world, site),
-            Task::BackUpAndRestore => restore::back_up_and_restore(world, site),
-            Task::ReplaceMasterKey => replace_master_key(world),
+        let site = pick(&mut rand::rng(), &world.sites());
+        match (task, world.other_site(site)) {
+            (Task::RaiseLevel, _) => raise_level(world),
+            (Task::AddController, _) => add_controller(world, site),
+            (Task::RemoveController, _) => remove_controller(world, site),
+            (Task::BackUpAndRestore, _) => losses::back_up_and_restore(world, site),
+            (Task::ReplaceMasterKey, _) => replace_master_key(world),
+            (Task::JoinLate, _) => partners::join(world, site, 1),
+            // The other site was retired.
+            (_, None) => continue,
+            (Task::LeaveAndReturn, Some(other)) => partners::leave_and_return(world, site, other),
+            (Task::DeclareAndRepair, Some(other)) => losses::declare_and_repair(world, site, other),
+            (Task::Retire, Some(other)) => partners::retire(world, site, other),
+            (Task::LoseEachSite, Some(other)) => losses::lose_each(world, site, other),
+            (Task::LoseBothSites, Some(other)) => losses::lose_both(world, site, other),
         }
         trace::count(&format!("{task:?}"));
+    }
+    world.has_site_tasks.store(false, SeqCst);
+}
+
+/// Checks that neither a retired site nor a new one has changed what [`set_up`] has created.
+pub fn check_settings(controller: &Controller) {
+    let config = controller.raft.config().borrow().clone();
+    let owner = Owner::Kept.name();
+    let hours = config.tenants.get(owner).map(|it| it.context_hours);
+    let status = config.keys.get(owner).map(|it| it.status);
+    if (hours, status) != (Some(KEPT_HOURS), Some(ApiKeyStatus::Active)) {
+        trace::fail(format_args!(
+            "a retired or new site has changed the settings: at {}, tenant {owner} keeps conversations for \
+             {hours:?} hours, and its key is {status:?}",
+            controller.config.node
+        ));
     }
 }
 
@@ -93,13 +151,18 @@ fn set_up(world: &World) {
             controller
                 .propose(Command::PutProject(Project::new(name(owner), name(owner))))
                 .await?;
+            // sites.md: a new site whose clocks show a time before these keys would count as the older one.
+            let key = clients::key_created_at(owner, owner, 1);
             // An earlier attempt may have created it.
-            controller.raft.propose(clients::key(owner, owner)).await?;
+            controller.raft.propose(key).await?;
         }
         Ok(())
     });
+    if world.plan.sizes.len() == 2 {
+        quotas::add_meter(world, 0);
+    }
     for id in world.all() {
-        // reliability.md: a disk must not be lost before its controller has taken part.
+        // sites.md: a disk must not be lost before its controller has taken part.
         world.wait_until(|| crate::faults::is_ready(world, id).is_ok());
     }
     if !world.plan.tasks.contains(&Task::RaiseLevel) {
@@ -234,7 +297,7 @@ fn await_stage(world: &World, site: usize, node: NodeId, wanted: Option<RaftMemb
     ));
 }
 
-/// Steps 2 to 4 of master-key.md.
+/// Steps 2 to 4 of replacing the master key, in encryption.md.
 fn replace_master_key(world: &World) {
     let steps = [
         (0, Some(1), None, MasterKeyRotationStage::Switching),
@@ -251,7 +314,8 @@ fn replace_master_key(world: &World) {
             "the operator restarts each controller with {keys:?}"
         ));
         for id in world.those(|server| server.is_member) {
-            restart_with(world, id, keys);
+            let _maintenance = world.maintenance.lock();
+            restart_with(world, id, |server| server.master_keys = keys);
         }
         for site in world.sites() {
             world.insist(site, async move |controller| {
@@ -273,10 +337,9 @@ fn replace_master_key(world: &World) {
     }
 }
 
-fn restart_with(world: &World, id: ServerId, keys: MasterKeys) {
-    let _maintenance = world.maintenance.lock();
+fn restart_with(world: &World, id: ServerId, change: impl FnOnce(&mut Server)) {
     let old = world.with(id, |server| {
-        server.master_keys = keys;
+        change(server);
         server.process.clone()
     });
     if let Some(old) = old {

@@ -10,7 +10,7 @@ use nix::sched::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use nix::unistd::Pid;
 
 use crate::trace::Report;
-use crate::{Arguments, coverage};
+use crate::{Arguments, coverage, history};
 
 /// Seeds to run if neither a count nor a time is given.
 const USUAL_COUNT: u64 = 100;
@@ -88,6 +88,9 @@ fn work(arguments: &Arguments, job: u16, run: &Mutex<Run>) -> anyhow::Result<()>
         let Some(seed) = lock().next_seed(arguments.keep_going) else {
             return Ok(());
         };
+        if arguments.site_procedures && !history::has_site_task(seed) {
+            continue;
+        }
         let report = run_history(seed, arguments)?;
         let mut run = lock();
         print(seed, &report, arguments);

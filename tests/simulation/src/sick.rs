@@ -65,7 +65,10 @@ struct Phase<'a> {
 /// Begins with sites that serve, and ends with the cure. A site of one or two has no minority.
 pub fn run(world: &World) {
     let mut random = rand::rng();
-    let sites = world.sites().filter(|site| world.members(*site).len() >= 3);
+    let sites = world
+        .sites()
+        .into_iter()
+        .filter(|site| world.members(*site).len() >= 3);
     let Some(site) = sites.choose(&mut random) else {
         return;
     };
@@ -141,7 +144,7 @@ impl Phase<'_> {
         within(limit, failure, || {
             self.serve();
             ensure!(self.agent.was_assigned(&id), "a deployment gets no worker");
-            for other in world.sites().filter(|site| *site != self.site) {
+            if let Some(other) = world.other_site(self.site) {
                 let config = world.call(world.members(other)[0], async |controller| {
                     Ok(controller.raft.config().borrow().clone())
                 })?;

@@ -10,16 +10,16 @@ use std::time::Duration;
 use izar_common::id::NodeId;
 use izar_common::tls::pki;
 use izar_state::fixture::name;
-use rand::prelude::*;
 
 use crate::controller::{Controller, Process};
-use crate::history::Plan;
+use crate::history::{Plan, pick};
 use crate::kernel::disk::{File, Image};
 use crate::kernel::{self, Exit, MachineId, OUTSIDE};
 use crate::operator::Task;
 use crate::trace;
 
-pub const SITE_NAMES: [&str; 2] = ["a", "b"];
+/// At most two are in use at a time. The third replaces one that was retired.
+pub const SITE_NAMES: [&str; 3] = ["a", "b", "c"];
 pub const CONFIG: &str = "/etc/controller.toml";
 pub const DATA_DIR: &str = "/var/izar";
 
@@ -36,6 +36,8 @@ const CERTIFICATE_AGE_MS: i64 = 210 * 86_400_000;
 pub struct World {
     pub plan: Plan,
     pub is_set_up: AtomicBool,
+    /// Whether the operator has a procedure for two sites left.
+    pub has_site_tasks: AtomicBool,
     pub have_faults_ended: AtomicBool,
     pub have_clients_ended: AtomicBool,
     /// Held for work that the manual forbids while a controller is rolled back, and for that itself.
@@ -55,7 +57,11 @@ pub struct Server {
     pub raft_id: u64,
     /// `members` in its configuration file.
     pub members: Vec<ServerId>,
+    /// The site in `[partner]`.
+    pub partner: Option<usize>,
     pub master_keys: MasterKeys,
+    /// Its site was retired, so no client calls it.
+    pub is_retired: bool,
     /// False from the moment at which the operator sets out to remove it.
     pub is_member: bool,
     /// False while it lacks the data that it has promised to keep.
@@ -83,19 +89,21 @@ impl World {
         let world = Self {
             plan,
             is_set_up: AtomicBool::new(false),
+            has_site_tasks: AtomicBool::new(false),
             have_faults_ended: AtomicBool::new(false),
             have_clients_ended: AtomicBool::new(false),
             maintenance: Mutex::new(()),
             servers: Mutex::default(),
         };
         in_the_past(|| pki::init(Path::new("/pki"), &name("sim")));
-        for (site, size) in world.plan.sizes.iter().enumerate() {
-            for raft_id in 1..=*size {
-                world.add_server(site, raft_id as u64);
+        world.add_site(0, world.plan.sizes[0], None);
+        if world.plan.sizes.len() == 2 && !world.plan.tasks.contains(&Task::JoinLate) {
+            world.add_site(1, world.plan.sizes[1], Some(0));
+            for id in world.members(0) {
+                world.with(id, |server| server.partner = Some(1));
             }
         }
         for id in world.all() {
-            world.list_members(id);
             world.with(id, |server| server.is_enabled = true);
             if world.plan.tasks.contains(&Task::RaiseLevel) {
                 let machine = world.with(id, |server| server.machine);
@@ -113,11 +121,24 @@ impl World {
         world
     }
 
+    /// Adds the servers of a site that does not run yet.
+    pub fn add_site(&self, site: usize, size: usize, partner: Option<usize>) {
+        for raft_id in 1..=size {
+            self.add_server(site, raft_id as u64);
+        }
+        for id in self.members(site) {
+            self.list_members(id);
+            self.with(id, |server| server.partner = partner);
+        }
+    }
+
     /// Adds a server that does not run yet.
     pub fn add_server(&self, site: usize, raft_id: u64) -> ServerId {
         let id = self.servers().len();
-        let node = format!("{}{raft_id}", SITE_NAMES[site]);
-        let ip = Ipv4Addr::new(10, site as u8, 0, raft_id as u8);
+        // A reinstalled site gives the Raft ids of removed controllers away again.
+        let number = self.those(|server| server.site == site).len() + 1;
+        let node = format!("{}{number}", SITE_NAMES[site]);
+        let ip = Ipv4Addr::new(10, site as u8, 0, number as u8);
         let machine = kernel::with(|kernel| kernel.add_machine(&node, ip, self.plan.load));
 
         install_certificate(machine, site, "controller", &node);
@@ -132,6 +153,10 @@ impl World {
             .iter()
             .find(|server| server.is_member)
             .map(|server| server.master_keys);
+        let partner = servers
+            .iter()
+            .find(|server| server.is_member && server.site == site)
+            .and_then(|server| server.partner);
         servers.push(Server {
             id,
             name: name(&node),
@@ -140,7 +165,9 @@ impl World {
             ip,
             raft_id,
             members: Vec::new(),
+            partner,
             master_keys: master_keys.unwrap_or_default(),
+            is_retired: false,
             is_member: true,
             is_whole: true,
             is_enabled: false,
@@ -179,8 +206,20 @@ impl World {
         work(&mut self.servers()[id])
     }
 
-    pub fn sites(&self) -> std::ops::Range<usize> {
-        0..self.plan.sizes.len()
+    /// The one or two sites that have members.
+    pub fn sites(&self) -> Vec<usize> {
+        let sites = 0..SITE_NAMES.len();
+        sites
+            .filter(|site| !self.members(*site).is_empty())
+            .collect()
+    }
+
+    pub fn other_site(&self, site: usize) -> Option<usize> {
+        self.sites().into_iter().find(|other| *other != site)
+    }
+
+    pub fn any_member(&self, site: usize) -> ServerId {
+        pick(&mut rand::rng(), &self.members(site))
     }
 
     pub fn all(&self) -> Vec<ServerId> {
@@ -235,11 +274,7 @@ impl World {
         F: Future<Output = anyhow::Result<T>> + Send + 'static,
     {
         loop {
-            let id = *self
-                .members(site)
-                .choose(&mut rand::rng())
-                .expect("a site has members");
-            match self.call(id, work.clone()) {
+            match self.call(self.any_member(site), work.clone()) {
                 Ok(done) => return done,
                 Err(error) => trace::note(format_args!("the operator tries again: {error:#}")),
             }
@@ -282,17 +317,15 @@ impl World {
         for (setting, key) in [("next", keys.next), ("previous", keys.previous)] {
             config.extend(key.map(|key| format!("secrets.{setting}_master_key = 'key-{key}'\n")));
         }
-        if self.sites().len() == 2 {
+        if let Some(partner) = server.partner {
             let others = servers
                 .iter()
-                .filter(|other| other.site != server.site && other.is_member);
+                .filter(|other| other.site == partner && (other.is_member || other.is_retired));
             let others: Vec<_> = others.map(|other| format!("{}:7401", other.ip)).collect();
-            let partner = SITE_NAMES[1 - server.site];
+            let partner = SITE_NAMES[partner];
             // Before a site has a date, a wrong clock can cause differences, which only the repair ends.
             // Otherwise that must not run, because it would hide faults of replication.
-            let may_lack_date =
-                self.plan.has_early_faults || self.plan.tasks.contains(&Task::RaiseLevel);
-            let compare_s = if may_lack_date { 30 } else { 3_600 };
+            let compare_s = if self.plan.may_lack_date() { 30 } else { 3_600 };
             config += &format!(
                 "partner = {{ site = '{partner}', listen = '{ip}:7401', controllers = {others:?}, compare_s = {compare_s} }}\n"
             );

@@ -48,7 +48,9 @@ use izar_common::wire::work::{
     AgentWorkReport, ExpectedCacheHit, JobProgress, JobStage, PendingPrefill, WorkerProgress,
     WorkerWork,
 };
-use izar_common::wire::worker::{AgentToWorker, ModelQualityWarning, WorkerToAgent};
+use izar_common::wire::worker::{
+    AgentToWorker, CalibrationFile, CalibrationProgress, ModelQualityWarning, WorkerToAgent,
+};
 
 use super::Frames;
 use super::samples::{engine, hash, hold, job, manifest, name, revocation, sketch, usage};
@@ -508,6 +510,7 @@ pub fn agent(frames: &mut Frames) {
     }
     options(frames);
     int4_experts(frames);
+    calibrated(frames);
 }
 
 /// One GPU in every state, with every repair.
@@ -566,6 +569,19 @@ fn int4_experts(frames: &mut Frames) {
     assert_eq!(engine.level(), izar_common::wire::level::FEATURE_LEVEL_3);
     let message = assignment_of(vec![worker_with(engine)]);
     frames.check("down", "int4-experts", &message);
+}
+
+/// The rounding of level 5.
+fn calibrated(frames: &mut Frames) {
+    let engine = EngineOptions {
+        quant: WeightQuantization::Int4Experts,
+        draft: Some(DraftMethod::Ngram),
+        is_calibrated: true,
+        ..engine()
+    };
+    assert_eq!(engine.level(), izar_common::wire::level::FEATURE_LEVEL_5);
+    let message = assignment_of(vec![worker_with(engine)]);
+    frames.check("down", "calibrated", &message);
 }
 
 fn worker_with(engine: EngineOptions) -> WorkerSpec {
@@ -646,6 +662,7 @@ pub fn worker(frames: &mut Frames) {
         AgentToWorker::Cancel { .. } => "cancel",
         AgentToWorker::DraftModel(_) => "draft-model",
         AgentToWorker::Pixels(_) => "pixels",
+        AgentToWorker::CalibrationFile(_) => "calibration-file",
     };
     let files = vec![PathBuf::from("/var/lib/izar/a"), PathBuf::from("b")];
     for message in [
@@ -668,6 +685,10 @@ pub fn worker(frames: &mut Frames) {
             key: Some(DataKey([8; 32])),
         })),
         AgentToWorker::Pixels(PixelChunk(vec![1, 255])),
+        AgentToWorker::CalibrationFile(Extensible(CalibrationFile {
+            path: "/var/lib/izar/d".into(),
+            spare_bytes: Some(300),
+        })),
     ] {
         frames.check("to-worker", to(&message), &message);
     }
@@ -680,6 +701,7 @@ pub fn worker(frames: &mut Frames) {
         WorkerToAgent::FellBack { .. } => "fell-back",
         WorkerToAgent::Warning(_) => "warning",
         WorkerToAgent::Progress(_) => "progress",
+        WorkerToAgent::Calibrating(_) => "calibrating",
     };
     let events = all_job_events()
         .into_iter()
@@ -720,6 +742,10 @@ pub fn worker(frames: &mut Frames) {
         },
         WorkerToAgent::Warning(Extensible(ModelQualityWarning {
             reason: "rounding".into(),
+        })),
+        WorkerToAgent::Calibrating(Extensible(CalibrationProgress {
+            done_layers: 12,
+            layers: 61,
         })),
     ] {
         frames.check("from-worker", from(&message), &message);

@@ -119,8 +119,14 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::History(izar_state::cluster::histories::BackupLineageCommand::NoteForeign(_)) => {
             "note-foreign"
         }
+        Command::Sites(izar_state::sites::PartnerSiteCommand::Join(_)) => "join",
         Command::Sites(izar_state::sites::PartnerSiteCommand::NoteRival(_)) => "note-rival",
         Command::Sites(izar_state::sites::PartnerSiteCommand::TakeBack(_)) => "take-back",
+        Command::History(izar_state::cluster::histories::BackupLineageCommand::NoteWeights(_)) => {
+            "note-weights"
+        }
+        Command::Sites(izar_state::sites::PartnerSiteCommand::AcceptLack { .. }) => "accept-lack",
+        Command::Sites(izar_state::sites::PartnerSiteCommand::AwaitLacks { .. }) => "await-lacks",
         Command::Ageing(order) => super::ageing::label(order),
         Command::Sites(_) => "sites",
         Command::PutFilter(_) => "put-filter",
@@ -133,6 +139,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Audit(audit::AuditCommand::Checkpoint { .. }) => "checkpoint",
         Command::Audit(audit::AuditCommand::Calls { .. }) => "calls",
         Command::Audit(audit::AuditCommand::NoteEstimate(_)) => "note-estimate",
+        Command::Audit(audit::AuditCommand::NoteTruncation(_)) => "note-truncation",
         Command::Audit(audit::AuditCommand::DescribedCalls { .. }) => "described-calls",
         Command::Audit(audit::AuditCommand::Refusals(_)) => "refusals",
         Command::Audit(audit::AuditCommand::Text(_)) => "audit-text",
@@ -156,9 +163,11 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(audit_commands())
         .chain(super::erasures::commands())
         .chain(super::histories::commands())
+        .chain(super::survival::commands())
         .chain(super::routes::commands())
         .chain([super::routes::refusal()])
         .chain(super::routes::of_level_4())
+        .chain([super::routes::note_truncation()])
         .chain([izar_state::fixture::count_refusals(7, 60_000)])
         .chain(super::objects::commands())
         .chain(super::ageing::commands())
@@ -168,6 +177,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([super::scaling::scale(), super::rollouts::set_rollout()])
         .chain([super::bills::set_display_name()])
         .chain([super::bills::release_tokens()])
+        .chain([super::joining::join()])
         .chain([super::concurrent::if_unchanged()])
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
@@ -186,6 +196,9 @@ pub(super) fn commands(frames: &mut Frames) {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
     }
+    for (label, command) in super::leaving::commands() {
+        frames.check("batch", label, &batch(&origin, vec![command]));
+    }
     for (label, kind) in [
         ("put-batch-job", items::ItemKind::BatchJob),
         ("put-batch-results", items::ItemKind::BatchResults),
@@ -203,6 +216,10 @@ pub(super) fn commands(frames: &mut Frames) {
         (
             "put-withdrawal",
             items::ItemKind::Withdrawal { is_withdrawn: true },
+        ),
+        (
+            "put-knowledge-base-mark",
+            items::ItemKind::KnowledgeBaseMark,
         ),
         (
             "put-settings",

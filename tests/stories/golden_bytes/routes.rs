@@ -2,7 +2,7 @@
 
 use izar_common::wire::Extensible;
 use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
-use izar_state::audit::{AuditCommand, AuditedApiCall};
+use izar_state::audit::{AuditCommand, AuditedApiCall, TruncatedProviderPrompt};
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
 use izar_state::deployments::routes::ModelRoute;
@@ -100,4 +100,17 @@ pub fn of_level_4() -> [Command; 2] {
         },
         Command::Audit(AuditCommand::NoteEstimate(Extensible(estimate))),
     ]
+}
+
+/// A prompt that a provider has cut.
+pub fn note_truncation() -> Command {
+    let prompt = TruncatedProviderPrompt {
+        turn: izar_common::id::TurnId(7),
+        project: name("desk"),
+        key: name("key-1"),
+        model: name("far/chat"),
+        estimated_tokens: 13_000,
+        reported_tokens: 2_048,
+    };
+    Command::Audit(AuditCommand::NoteTruncation(Extensible(prompt)))
 }

@@ -44,6 +44,7 @@ pub fn engine() -> EngineOptions {
         split: 1,
         external: None,
         draft: None,
+        is_calibrated: false,
         max_batch: 32,
         max_context: 4096,
         threads: 2,

@@ -25,7 +25,7 @@ use super::Frames;
 use super::commands::batch;
 use super::samples::{hash, name, revocation};
 
-const LIVES: SenderReceiverSiteLives = SenderReceiverSiteLives {
+pub(super) const LIVES: SenderReceiverSiteLives = SenderReceiverSiteLives {
     from: SiteLife(1 << 60),
     to: SiteLife(7),
 };
@@ -48,6 +48,10 @@ pub(super) fn messages(frames: &mut Frames) {
     );
     let fields = PartnerRequest::Merge(super::concurrent::shipment());
     frames.check("partner-request", "merge-deployment-fields", &fields);
+    let facts = PartnerRequest::Merge(super::share_facts::shipment());
+    frames.check("partner-request", "merge-share-facts", &facts);
+    let revocations = PartnerRequest::Merge(super::joining::shipment());
+    frames.check("partner-request", "merge-revocations", &revocations);
     let shipment = shipment(rows.collect(), vec![1, 2]);
     let need = QuotaTransferRequest {
         received: rights(),
@@ -87,11 +91,13 @@ pub(super) fn messages(frames: &mut Frames) {
     for request in [
         PartnerRequest::Standing,
         PartnerRequest::Controllers,
+        PartnerRequest::FirstSetting,
         PartnerRequest::Merge(shipment),
         PartnerRequest::HandOver(need),
         PartnerRequest::Digest(cutoff),
         PartnerRequest::Inquire(PartnerStatusQuery::Explain(TurnId(7))),
         PartnerRequest::Inquire(PartnerStatusQuery::MasterKey),
+        PartnerRequest::Survival(r#"{"judge_me":"now"}"#.into()),
         PartnerRequest::Drill {
             fault: DrillFault::Link,
             seconds: 10,
@@ -100,12 +106,16 @@ pub(super) fn messages(frames: &mut Frames) {
         let variant = match request {
             PartnerRequest::Standing => "standing",
             PartnerRequest::Controllers => "controllers",
+            PartnerRequest::FirstSetting => "first-setting",
             PartnerRequest::Merge(_) => "merge",
+            PartnerRequest::Trails(_) => "trails",
+            PartnerRequest::RecordHash(_) => "record-hash",
             PartnerRequest::HandOver(_) => "hand-over",
             PartnerRequest::Digest(_) => "digest",
             PartnerRequest::Inquire(PartnerStatusQuery::MasterKey) => "inquire-master-key",
             PartnerRequest::Inquire(_) => "inquire",
             PartnerRequest::Drill { .. } => "drill",
+            PartnerRequest::Survival(_) => "survival",
         };
         frames.check("partner-request", variant, &request);
     }
@@ -114,6 +124,7 @@ pub(super) fn messages(frames: &mut Frames) {
             CrossSiteRejection::Unacknowledged,
         )),
         PartnerResponse::Done,
+        PartnerResponse::FirstSetting(Some(1 << 40)),
         PartnerResponse::Controllers(super::members::published()),
         PartnerResponse::Standing(standing().into()),
         PartnerResponse::Merged { trail: 300 },
@@ -123,6 +134,9 @@ pub(super) fn messages(frames: &mut Frames) {
         let variant = match answer {
             PartnerResponse::Failed(_) => "failed",
             PartnerResponse::Done => "done",
+            PartnerResponse::FirstSetting(_) => "first-setting",
+            PartnerResponse::Trails(_) => "trails",
+            PartnerResponse::RecordHash(_) => "record-hash",
             PartnerResponse::Controllers(_) => "controllers",
             PartnerResponse::Standing(_) => "standing",
             PartnerResponse::Merged { .. } => "merged",

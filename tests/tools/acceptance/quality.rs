@@ -2,7 +2,8 @@
 //!
 //! Perplexity says how much each next token surprises the model. Agreement says how often its
 //! likeliest token is the same as in f32, with an f32 cache. Both come from the model without an
-//! engine, with the cache format that the engine uses; the speed comes from the engine.
+//! engine, with the cache format that the engine uses; the speed comes from the engine. With `--rounding calibrated`,
+//! a format of four bits is read twice: first rounded plainly, and then calibrated.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -14,7 +15,7 @@ use izar_agent::bench::engine;
 use izar_agent::bench::local::BenchmarkModelFiles;
 use izar_agent::bench::logits::LogitsRunner;
 use izar_common::chat::TokenId;
-use izar_common::wire::agent::WeightQuantization;
+use izar_common::wire::agent::{EngineOptions, WeightQuantization};
 use serde::Serialize;
 
 use crate::likely::{best, surprise};
@@ -58,7 +59,9 @@ pub struct Report {
 #[derive(Debug, Serialize)]
 struct Format {
     quant: WeightQuantization,
+    is_calibrated: bool,
     weights_bytes: u64,
+    /// Includes calibrating.
     load_s: f64,
     perplexity: f64,
     /// How much higher the perplexity is than in f32: 0.01 is 1 %.
@@ -100,11 +103,8 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         &tokens,
     )?;
     let mut formats = Vec::new();
-    for quant in &options.quant {
-        let reading = read(
-            || LogitsRunner::load(&model, &options.engine.engine_options(*quant, 1)),
-            &tokens,
-        )?;
+    for engine in compared_options(options) {
+        let reading = read(|| LogitsRunner::load(&model, &engine), &tokens)?;
         let alike = reading
             .best
             .iter()
@@ -112,13 +112,14 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
             .filter(|(a, b)| a == b)
             .count();
         formats.push(Format {
-            quant: *quant,
+            quant: engine.quant,
+            is_calibrated: engine.is_calibrated,
             weights_bytes: reading.weights_bytes,
             load_s: reading.load_s,
             perplexity: reading.perplexity,
             perplexity_change: reading.perplexity / exact.perplexity - 1.0,
             agreement: alike as f64 / exact.best.len() as f64,
-            decode: speed(&model, options, *quant)?,
+            decode: speed(&model, options, engine.quant)?,
         });
     }
     Ok(Report {
@@ -127,6 +128,22 @@ pub fn measure(options: &Options) -> anyhow::Result<Report> {
         threads: options.engine.thread_count(),
         formats,
     })
+}
+
+/// The options of each row of the report.
+fn compared_options(options: &Options) -> Vec<EngineOptions> {
+    let mut rows = Vec::new();
+    for quant in &options.quant {
+        let chosen = options.engine.engine_options(*quant, 1);
+        if chosen.is_calibrated {
+            rows.push(EngineOptions {
+                is_calibrated: false,
+                ..chosen.clone()
+            });
+        }
+        rows.push(chosen);
+    }
+    rows
 }
 
 /// The text to read.
@@ -193,8 +210,13 @@ impl Report {
             .map_or(&[][..], |format| &format.decode);
         head.extend(speeds.iter().map(|d| format!("decode {}", d.streams)));
         let rows = self.formats.iter().map(|format| {
+            let rounding = if format.is_calibrated {
+                ", calibrated"
+            } else {
+                ""
+            };
             let mut cells = vec![
-                format.quant.to_string(),
+                format!("{}{rounding}", format.quant),
                 format!("{:.1} MB", format.weights_bytes as f64 / 1e6),
                 format!("{:.3}", format.perplexity),
                 format!("{:+.2} %", format.perplexity_change * 100.0),
@@ -270,6 +292,20 @@ mod tests {
                 .to_string()
                 .contains("at least 2 are needed")
         );
+    }
+
+    #[test]
+    fn calibrated_rounding_is_shown_beside_plain_rounding() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "the sea is calm and far from here").unwrap();
+        let path = file.path().to_str().unwrap();
+        let report =
+            report(&["--text", path, "--quant=int8,int4", "--rounding=calibrated"]).unwrap();
+        let rows = &report.formats;
+        let calibrated: Vec<bool> = rows.iter().map(|row| row.is_calibrated).collect();
+        assert_eq!(calibrated, [false, false, true]);
+        assert_ne!(rows[1].perplexity, rows[2].perplexity);
+        assert!(report.text().contains("| int4, calibrated |"));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use izar_common::chat::{JobEvent, PriorityClass};
 use izar_common::wire::agent::WeightQuantization;
 use izar_engine::JobEventList;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use crate::Latency;

@@ -7,7 +7,7 @@ use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Process};
 use izar_tests::far::Far;
 use izar_tests::{logs, process, waiting};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use serde_json::Value;

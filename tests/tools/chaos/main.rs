@@ -32,7 +32,7 @@ use izar_tests::client::Client;
 use izar_tests::cluster::{Cluster, Options};
 use izar_tests::far::Far;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use injector::Injector;

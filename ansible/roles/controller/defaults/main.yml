@@ -12,7 +12,7 @@ controller_allowed_origins: []
 # Load balancers that may name their clients, as in {forwarded_for: [10.0.0.6], proxy_protocol: [10.0.0.5]}.
 controller_trusted_proxies: {}
 # More tables for controller.toml, as in {limits: {connections: 1000}, raft: {tick_ms: 20}}.
-# Guards, hosted providers and audit.user_header go here too; see docs/configuration.md.
+# Guards, hosted providers and audit.user_header go here too; see docs/bare-metal.md.
 controller_settings: {}
 # Secrets of alert receivers, guards, hosted providers and their proxies, Redis, the KMS and the object store, from a vault, as in {smtp: …}.
 # Each becomes /etc/izar/NAME.secret.
@@ -35,6 +35,8 @@ controller_backup_to: ""
 controller_backup_env: {}
 # How many backups to keep.
 controller_backup_keep: 48
+# For how many days the first backup of each day is kept too.
+controller_backup_keep_daily: 0
 # Whether hourly backups store only what has changed. Every 24th is a full one.
 controller_backup_incremental: false
 # Only for backup.yml: where this backup goes, and a folder on the control node for a copy of it.
@@ -44,6 +46,11 @@ controller_backup_fetch: ""
 controller_restore_file: ""
 controller_restore_confirm: false
 controller_restore_incarnation: 0
+# Only for restore.yml: whether to go on without the list of erasures, or with a pepper that no API key works with; and addresses
+# of former controllers at which something else answers now.
+controller_restore_without_erasures: false
+controller_restore_without_keys: false
+controller_restore_ignored_addresses: []
 # Whether to restart a controller even if the others are no majority without it. Clients get no answers until it is back.
 controller_without_majority: false
 # Seconds for running answers to finish before a controller stops. The rest are cut. Default: clients get 60 s to move to other

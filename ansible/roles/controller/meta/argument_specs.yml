@@ -82,12 +82,25 @@ argument_specs:
       controller_restore_incarnation:
         type: int
         description: The lowest number that the restored cluster may have. It is always higher than any known one.
+      controller_restore_without_erasures:
+        type: bool
+        description: Whether to restore although the list of erasures is lost, so that erased data comes back.
+      controller_restore_without_keys:
+        type: bool
+        description: Whether to restore although no bearer key in the backup works with the pepper.
+      controller_restore_ignored_addresses:
+        type: list
+        elements: str
+        description: Addresses of former controllers at which something else answers now.
       controller_backup_incremental:
         type: bool
         description: Whether hourly backups store only what has changed.
       controller_backup_keep:
         type: int
         description: How many backups to keep.
+      controller_backup_keep_daily:
+        type: int
+        description: For how many days the first backup of each day is kept too.
       controller_without_majority:
         type: bool
         description: Whether to restart a controller even if the others are no majority, so that clients get no answers.
@@ -98,7 +111,10 @@ argument_specs:
         type: int
         description: Seconds to become ready after a start.
   backup: *controller
+  install: *controller
+  restorable: *controller
   restore: *controller
+  restored: *controller
   life: *controller
   keep: *controller
   renew: *controller

@@ -1,5 +1,4 @@
-# Adds a controller to its site, or records the address of its new server. Does nothing while the site has no leader, as
-# before a restore.
+# Adds a controller to its site, or records the address of its new server. Does nothing while the site has no leader.
 ---
 - name: Find the site's members
   ansible.builtin.include_tasks: members.yml

@@ -1,51 +1,56 @@
-# Chooses the number of the restored cluster's life, `controller_new_life`. It must be higher than that of the backup, of every
-# controller that answers, and of every restore noted on a host, completed or not. If a number were used twice, controllers
-# from before and after the restore would take each other for members of one cluster (docs/backup.md).
+# Chooses the number of the restored cluster's life, `controller_new_life`. If a number were used twice, controllers from before
+# and after the restore would take each other for members of one cluster (docs/backup.md).
 #
-# `controller_verified` is the result of `izar backup verify`. Changes nothing.
+# It is higher than that of every backup in the place, of every controller that answers, and of every restore noted on a host.
+# That is enough if one of those hosts was installed before the backup was taken, and so has seen what came after it. Otherwise
+# the backup may have been restored before, onto servers that are gone too, and only the clock gives a number above theirs.
+# replace_data.yml keeps that true: no life begins before the clock has passed its number.
+#
+# Needs survey.yml and inspect.yml. Changes nothing.
 ---
-- name: Get the current life
-  ansible.builtin.command: izar --json status
-  register: controller_life
-  changed_when: false
-  failed_when: false
-  check_mode: false
-
-- name: Get the noted life, and check for data
-  ansible.builtin.shell:
-    chdir: "{{ controller_state }}"
-    cmd: |
-      echo "life $(cat life 2>/dev/null || echo 0)"
-      find . -maxdepth 2 -path './controller?*' -printf 'data %P\n' -quit
-  register: controller_left
-  changed_when: false
-  check_mode: false
-
-- name: Check that the last life is known
-  ansible.builtin.assert:
-    that: >-
-      controller_lives_answered | length > 0 or controller_lives_noted | max > 0 or controller_restore_incarnation | int > 0
-      or controller_with_data | length == 0
-    fail_msg: >-
-      The current life of site {{ cluster_site }} is unknown: no controller answers and none has noted it, but there is data on
-      {{ controller_with_data | join(', ') }}. Start the controllers that can be started, or choose a number higher than any life
-      before, with -e restore_incarnation=N (the backup is of life {{ (controller_verified.stdout | from_json).incarnation }})
-    quiet: true
-  vars: &lives
-    controller_lives_answered: >-
-      {{ ansible_play_hosts | map('extract', hostvars, 'controller_life') | selectattr('rc', 'equalto', 0)
-      | map(attribute='stdout') | map('from_json') | map(attribute='incarnation', default=0) | list }}
-    controller_lives_noted: >-
-      {{ ansible_play_hosts | map('extract', hostvars, 'controller_left') | map(attribute='stdout_lines') | map('first')
-      | map('regex_replace', '[^0-9]', '') | map('int') | list }}
-    controller_with_data: >-
-      {{ ansible_play_hosts | map('extract', hostvars) | selectattr('controller_left.stdout', 'search', '\ndata ')
-      | map(attribute='inventory_hostname') | list }}
-    controller_life_last: >-
-      {{ [controller_lives_answered, controller_lives_noted, (controller_verified.stdout | from_json).incarnation]
-      | flatten | max }}
-
 - name: Choose the number
-  ansible.builtin.set_fact:
-    controller_new_life: "{{ [controller_restore_incarnation | int, controller_life_last | int + 1] | max }}"
-  vars: *lives
+  run_once: true
+  vars:
+    controller_life_known: >-
+      {{ (controller_surveys | map(attribute='status') | map(attribute='incarnation', default=0) | list
+      + controller_surveys | map(attribute='found') | map(attribute='life', default=0) | map('int') | list
+      + (controller_backups_beside + [controller_backup_found]) | map(attribute='incarnation') | list) | max }}
+    controller_witnesses: >-
+      {% for survey in controller_surveys if survey.status or 'life' in survey.found %}
+      {{ survey.host if 0 < survey.found.since | default(0) | int * 1000 <= controller_backup_found.taken_ms else '' }}
+      {% endfor %}
+    controller_needs_clock: "{{ not controller_witnesses | default('', true) | trim and controller_restore_incarnation | int == 0 }}"
+    controller_life_now: "{{ (now().timestamp() | int - controller_life_epoch_s) // controller_life_step_s }}"
+  block:
+    - name: Check that the clock is not behind the backups
+      ansible.builtin.assert:
+        that: now().timestamp() + 60 >= (controller_backups_beside + [controller_backup_found]) | map(attribute='taken_ms') | max / 1000
+        fail_msg: >-
+          Nothing was changed, because the clock, which says {{ now(utc=true, fmt='%Y-%m-%d %H:%M') }} UTC, is behind a backup of
+          the site, so it cannot number the new life. Correct the clocks. If they are right, choose a number that is higher than
+          any life before, with -e restore_incarnation=N; the highest known is {{ controller_life_known }}
+        quiet: true
+      when: controller_needs_clock | bool
+
+    - name: Note the number, and what is restored onto which controllers
+      ansible.builtin.set_fact:
+        controller_new_life: >-
+          {{ [controller_life_known | int + 1, controller_restore_incarnation | int,
+          controller_life_now | int if controller_needs_clock | bool else 0] | max }}
+        controller_restore_id: >-
+          {{ [controller_backup_found.nonce, controller_restore_incarnation | int, cluster_controllers,
+          cluster_controllers | map('extract', hostvars, 'controller_member') | list] | to_json | hash('sha256') }}
+
+    - name: Check that the number is allowed
+      ansible.builtin.assert:
+        that: controller_new_life | int <= controller_life_highest
+        fail_msg: >-
+          Nothing was changed, because the new life would have the number {{ controller_new_life }}, and the highest is
+          {{ controller_life_highest }}. Check restore_incarnation and the clocks
+        quiet: true
+
+    # The site may have served since, so restoring it again would lose data.
+    - name: Find out whether an interrupted run has restored every controller already
+      ansible.builtin.set_fact:
+        controller_restore_resumes: >-
+          {{ controller_surveys | map(attribute='found') | map(attribute='unfinished', default='') | unique | list == [controller_restore_id] }}

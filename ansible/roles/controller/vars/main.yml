@@ -16,7 +16,20 @@ controller_run:
 controller_run_as_daemon:
   - --property=User=izar-controller
   - --property=SupplementaryGroups=izar-admin
-controller_run_with_key:
-  - >-
-    {{ '--setenv=CREDENTIALS_DIRECTORY=' ~ controller_plain.stat.path if controller_plain.stat.exists
-    else '--property=LoadCredentialEncrypted=master-key:/etc/credstore.encrypted/izar.master-key' }}
+controller_run_with_key: >-
+  {{ ['--setenv=CREDENTIALS_DIRECTORY=' ~ controller_plain.stat.path] if controller_plain.stat.exists
+  else controller_restore_master_keys | map('regex_replace', '^(.+)$', controller_load_credential) | list }}
+controller_load_credential: '--property=LoadCredentialEncrypted=\1:/etc/credstore.encrypted/izar.\1'
+
+# The master keys that a restore may use. Not the previous one: a site that is restored from a backup under that key would not
+# know that it has to encrypt its data again (docs/encryption.md).
+controller_restore_master_keys: "{{ ['master-key'] + cluster_master_keys_beside | select('match', 'next-') | list }}"
+controller_restore_from_bucket: "{{ controller_restore_file.startswith('s3://') }}"
+# Where a host keeps the backup's files during a restore.
+controller_restore_copies: "{{ controller_state }}/restore"
+# What survey.yml has found on each controller of the site.
+controller_surveys: "{{ cluster_controllers | map('extract', hostvars, 'controller_survey') | list }}"
+# The clock's number of a life counts steps of two minutes since 2026-01-01 UTC. It reaches the highest number in 2057.
+controller_life_epoch_s: 1767225600
+controller_life_step_s: 120
+controller_life_highest: 8388608

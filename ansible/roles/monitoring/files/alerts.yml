@@ -292,6 +292,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.site }}: a second copy of the other site has appeared; izar alerts list says more"
+      - alert: IzarSiteCannotCarryOn
+        expr: max by (cluster, site) (izar_alarm{kind="site_lacks"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.site }}: this site or the other one could not carry on alone; izar sites says what it lacks"
       - alert: IzarBackupsForeign
         expr: max by (cluster, site) (izar_alarm{kind="foreign_backups"}) > 0
         labels: {severity: warning}

@@ -68,3 +68,4 @@ argument_specs:
   authority: *pki
   preflight: *pki
   unbind: *pki
+  existing: *pki

@@ -7,7 +7,7 @@
       - (cluster_pki_dir ~ '/master-key') is exists
     fail_msg: >-
       This playbook can only replace {{ cluster_pki_dir }}/master-key. If pki_master_key comes from a vault, follow
-      docs/master-key.md, and run site.yml after each step
+      docs/encryption.md, and run site.yml after each step
     quiet: true
 
 - name: Create the next master key, unless a change is in progress

@@ -10,9 +10,9 @@ use izar_cluster::outbound::read_secret;
 use izar_common::tls::MinTlsVersion;
 use izar_config::alerts::mail::Settings;
 use lettre::Message;
-use lettre::address::Envelope;
-use lettre::message::Mailbox;
-use lettre::message::header::ContentType;
+use lettre::address::{Address, AddressError, Envelope};
+use lettre::message::header::{self, ContentType};
+use lettre::message::{Mailbox, Mailboxes, MessageBuilder};
 use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
 use lettre::transport::smtp::client::{
     Certificate, CertificateStore, SmtpConnection, TlsParameters, TlsVersion,
@@ -81,8 +81,7 @@ impl MailSender {
         };
 
         let mailbox = |text: &String| {
-            text.parse()
-                .with_context(|| format!("`{text}` is not a mail address"))
+            parse_mailbox(text).with_context(|| format!("`{text}` is not a mail address"))
         };
         ensure!(!settings.to.is_empty(), "to: add at least one address");
         let from: Mailbox = mailbox(&settings.from)?;
@@ -111,15 +110,11 @@ impl MailSender {
     /// Each address gets its own connection, because lettre closes it at the first one that is refused.
     pub fn send(&self, notification: &AlertNotification) -> anyhow::Result<Option<String>> {
         let id = format!("<{}@{}>", notification.id(), self.from.email.domain());
-        let mut message = Message::builder()
+        let message = Message::builder()
             .message_id(Some(id))
-            .from(self.from.clone())
             .subject(notification.subject())
             .header(ContentType::TEXT_PLAIN);
-        for to in &self.to {
-            message = message.to(to.clone());
-        }
-        let message = message.body(notification.body())?.formatted();
+        let message = format_message(message, &self.from, &self.to, notification.body())?;
 
         let mut refused = Vec::new();
         for to in &self.to {
@@ -139,7 +134,7 @@ impl MailSender {
             self.server_address(),
             refused.join(", ")
         );
-        Ok(Some(warning).filter(|_| !refused.is_empty()))
+        Ok((!refused.is_empty()).then_some(warning))
     }
 
     /// Connects and logs in. A test tries even a password that was just refused.
@@ -230,6 +225,39 @@ impl MailSender {
     }
 }
 
+/// Also accepts `_` in the domain. Internal domains may have one, but lettre refuses it.
+fn parse_mailbox(text: &str) -> Result<Mailbox, AddressError> {
+    let Some((start, end)) = text.rsplit_once('@').filter(|(_, end)| end.contains('_')) else {
+        return text.parse();
+    };
+    let checked: Mailbox = format!("{start}@{}", end.replace('_', "x")).parse()?;
+    let domain = end
+        .trim_start()
+        .get(..checked.email.domain().len())
+        .filter(|domain| domain.replace('_', "x") == checked.email.domain())
+        .ok_or(AddressError::InvalidDomain)?;
+    let address = Address::new_dangerous(checked.email.user(), domain);
+    Ok(Mailbox::new(checked.name, address))
+}
+
+/// Sets the addresses last, because the builder parses its headers again, more strictly than [`parse_mailbox`].
+fn format_message(
+    builder: MessageBuilder,
+    from: &Mailbox,
+    to: &[Mailbox],
+    body: String,
+) -> anyhow::Result<Vec<u8>> {
+    let placeholder: Mailbox = "izar@localhost".parse()?;
+    let mut message = builder
+        .from(placeholder.clone())
+        .to(placeholder)
+        .body(body)?;
+    let headers = message.headers_mut();
+    headers.set(header::From::from(Mailboxes::from(from.clone())));
+    headers.set(header::To::from(Mailboxes::from(to.to_vec())));
+    Ok(message.formatted())
+}
+
 /// The name for SMTP's EHLO. Strict relays refuse a greeting without a fully qualified name.
 fn choose_hello_name(
     configured: Option<&str>,
@@ -295,5 +323,21 @@ mod tests {
         assert_eq!(greet("c1"), "c1.example.org");
         assert_eq!(greet("(none)"), "example.org");
         assert!(choose_hello_name(Some("two\r\nlines"), "c1", "example.org").is_err());
+    }
+
+    #[test]
+    fn a_domain_may_have_an_underscore() {
+        let from = parse_mailbox("Izar <izar@gpu_1.example.org>").unwrap();
+        let to = ["a_b@it_ops.example.org", "c@example.org"].map(|to| parse_mailbox(to).unwrap());
+        let message = format_message(Message::builder(), &from, &to, "text".to_owned()).unwrap();
+        let message = String::from_utf8(message).unwrap();
+        for line in [
+            "From: Izar <izar@gpu_1.example.org>\r\n",
+            "To: a_b@it_ops.example.org, c@example.org\r\n",
+        ] {
+            assert!(message.contains(line), "{message}");
+        }
+        assert!(!message.contains("localhost"), "{message}");
+        assert!(parse_mailbox("a@b_c\r\nDATA").is_err());
     }
 }

@@ -17,6 +17,7 @@ use izar_common::id::{Hash, LegalHoldId, TenantId, TurnId};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::chunk_pipe;
 use izar_consensus::store::StoreReader;
+use izar_state::ReplicatedState;
 use izar_state::access::keys;
 use izar_state::audit::{AuditCommand, AuditEvent, AuditRecord, AuditTrailPosition, LegalHold};
 use izar_state::calendar;
@@ -202,6 +203,7 @@ pub(super) async fn export(
         move |out| {
             Ok(export::send(
                 &store_reader,
+                &audit.indexes(),
                 &site,
                 (since_ms, until_ms),
                 audit.key(),
@@ -230,7 +232,7 @@ pub(super) async fn prove(
         let proofs = AuditProofBundle::new(
             each.collect::<Result<_, _>>()?,
             audit.key(),
-            audit.other_signers(),
+            proof::signers_of(&store_reader, &entries, audit.other_signers())?,
         );
         proofs.verify(proofs.public_key)?;
         Ok(proofs)
@@ -380,7 +382,16 @@ impl ControlApi {
             }
         });
         let what = event.map_or("record", |_| "texts");
-        let missing = || Error::NotFound(format!("the audit trail has no {what} of {request}"));
+        let missing = || {
+            let state = self.deps.raft.state();
+            Error::NotFound(if state.read(ReplicatedState::may_lack_earlier_records) {
+                format!(
+                    "this site has no {what} of {request}, but it lacks some earlier records; ask the other site"
+                )
+            } else {
+                format!("the audit trail has no {what} of {request}")
+            })
+        };
         Some(entries.await?)
             .filter(|all| !all.is_empty())
             .ok_or_else(missing)

@@ -5,7 +5,7 @@
 //! the backup is incomplete. After the client has stored a backup, it reports that with `POST
 //! /v1/backup`, so that every controller knows the age of the last one.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ use izar_admin_types::storage::{AuditSegmentNames, Kept, SentBackupReport};
 use izar_backup::contents::IncludedTenants;
 use izar_backup::take::{IncrementalBackupOptions, PreparedBackup};
 use izar_backup::{BackupHeader, segment};
+use izar_cluster::catalog;
+use izar_common::id::Hash;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::chunk_pipe;
 use izar_consensus::store::SealedAuditSegment;
@@ -45,6 +47,8 @@ pub(super) type RecentSentBackups = VecDeque<SentBackup>;
 pub(super) struct SentBackup {
     header: BackupHeader,
     report: SentBackupReport,
+    /// The encrypted revisions whose weights it holds, if it has weights.
+    encrypted_weights: Option<BTreeSet<Hash>>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -85,6 +89,12 @@ pub async fn create_backup(
         .propose_history_change(BackupLineageCommand::BeginBackup { new_id, seen })
         .await?;
     control.try_record_local_act("idle", "backup started").await;
+    // Before the backup is prepared, so that it holds at least these.
+    let encrypted_weights = if models {
+        Some(control.encrypted_weights_here().await)
+    } else {
+        None
+    };
     let texts_pin = control.deps.raft.text_store().pin();
     let store = control.deps.raft.wait_for_flush().await?;
     let deps = &control.deps;
@@ -108,7 +118,11 @@ pub async fn create_backup(
     let sweep_block = deps.blob_store.block_sweeps().await;
     let on_done = move |header, report| {
         let mut recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
-        recent.push_front(SentBackup { header, report });
+        recent.push_front(SentBackup {
+            header,
+            report,
+            encrypted_weights,
+        });
         recent.truncate(MAX_REMEMBERED_SENT_BACKUPS);
         drop((permit, sweep_block));
     };
@@ -131,6 +145,29 @@ pub async fn sent_backup_report(
 }
 
 impl ControlApi {
+    /// The encrypted revisions of which this controller has all files.
+    async fn encrypted_weights_here(&self) -> BTreeSet<Hash> {
+        let config = self.deps.raft.config().borrow().clone();
+        let store = self.deps.blob_store.clone();
+        let found = spawn_blocking(move || {
+            let models = config.models.values();
+            models
+                .filter(|model| model.manifest.encryption.is_some())
+                .filter(|model| catalog::has_all_files(&store, &model.manifest))
+                .map(|model| model.revision)
+                .collect::<BTreeSet<_>>()
+        });
+        found.await.expect("looking for files does not panic")
+    }
+
+    /// The encrypted weights in a backup with weights that this controller has sent recently.
+    fn encrypted_weights_in(&self, taken_ms: u64, applied: u64) -> Option<BTreeSet<Hash>> {
+        let recent = self.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
+        let is_it =
+            |sent: &&SentBackup| sent.header.taken_ms == taken_ms && sent.header.applied == applied;
+        recent.iter().find(is_it)?.encrypted_weights.clone()
+    }
+
     /// Takes this controller's one permit to create or restore a backup. Fails if it is taken.
     pub(super) fn try_acquire_backup_permit(&self) -> Result<OwnedSemaphorePermit, Error> {
         let permit = self.backup_slot.clone().try_acquire_owned();
@@ -249,6 +286,12 @@ pub async fn record_stored_backup(
     if let Some(count) = foreign {
         control
             .propose_history_change(BackupLineageCommand::NoteForeign(count))
+            .await?;
+    }
+    // `--keep` removes a backup with weights only for a later one with weights, so the latest one counts.
+    if let Some(revisions) = control.encrypted_weights_in(taken_ms, applied) {
+        control
+            .propose_history_change(BackupLineageCommand::NoteWeights(revisions))
             .await?;
     }
     Ok(Json(backup))

@@ -6,7 +6,6 @@ use axum::Json;
 use axum::extract::State;
 use izar_backup::lineage::{BackupsInAuditTrail, SiteLineage};
 use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
-use izar_common::wire::level;
 use izar_config::drill;
 use izar_state::ReplicatedState;
 use izar_state::audit::{AuditEvent, AuditRecord};
@@ -66,15 +65,15 @@ pub fn foreign_backups_alarm(state: &ReplicatedState) -> Option<String> {
 }
 
 impl ControlApi {
-    /// Proposes a change of the site's history directly, not as an administrator's act. Does nothing below feature
-    /// level 3.
+    /// Proposes a change of the site's history directly, not as an administrator's act. Does nothing below the
+    /// command's feature level.
     pub(super) async fn propose_history_change(
         &self,
         command: BackupLineageCommand,
     ) -> Result<(), Error> {
         let raft = &self.deps.raft;
         raft.read_index().await?;
-        if raft.state().read(ReplicatedState::level) < level::FEATURE_LEVEL_3 {
+        if raft.state().read(ReplicatedState::level) < command.level() {
             return Ok(());
         }
         match raft.propose(Command::History(command)).await? {

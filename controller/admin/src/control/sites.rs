@@ -1,4 +1,4 @@
-//! `/v1/sites`: the link to the other site, its loss, drills, and the copy of its audit trail.
+//! `/v1/sites`: the link to the other site, its lives, drills, and the copy of its audit trail.
 
 use std::sync::Weak;
 
@@ -8,14 +8,13 @@ use izar_admin_types::ControllerStatus;
 use izar_admin_types::sites::{
     MAX_DRILL_DURATION_S, SiteAuditSegmentPage, SiteDigestComparison, SitesOverview,
 };
+use izar_cluster::audit::missing::MissingRecordFinder;
 use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::SiteId;
 use izar_consensus::store::StoreReader;
-use izar_state::audit::{self, AuditEvent};
+use izar_state::audit;
 use izar_state::command::{Command, CommandRejection};
-use izar_state::sites::{
-    CrossSiteRejection, DrillFault, PartnerReplicationMode, PartnerSiteCommand, SiteLife,
-};
+use izar_state::sites::{CrossSiteRejection, DrillFault, PartnerReplicationMode, SiteLife};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -42,12 +41,6 @@ pub(super) struct StartDrill {
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
-pub(super) struct DeclareSiteLostResponse {
-    lost: String,
-}
-
-#[derive(Serialize, JsonSchema)]
-#[schemars(inline)]
 pub(super) struct AdoptPartnerSiteLifeResponse {
     site: String,
     life: String,
@@ -62,16 +55,20 @@ pub(super) struct StartDrillResponse {
 pub(super) async fn overview(State(control): ControlApiState) -> Json<SitesOverview> {
     let partner_link = &control.deps.partner_link;
     let state = control.deps.raft.state();
-    let statuses = partner_link
-        .query_all::<ControllerStatus>(PartnerStatusQuery::Status)
-        .await;
+    let (statuses, alone) = tokio::join!(
+        partner_link.query_all::<ControllerStatus>(PartnerStatusQuery::Status),
+        control.check_survival()
+    );
     Json(SitesOverview {
         site: state.read(|state| state.site().clone()),
         partner: partner_link.report(),
+        standing: partner_link.standing_report(),
         partner_status: statuses
             .into_iter()
             .map(|(_, status)| status)
             .max_by_key(|status| status.applied),
+        alone,
+        accepted_lacks: state.read(|state| state.accepted_lacks().map(str::to_owned).collect()),
     })
 }
 
@@ -80,30 +77,6 @@ pub(super) async fn compare(
 ) -> Result<Json<SiteDigestComparison>, Error> {
     control.partner_site()?;
     Ok(Json(control.deps.partner_link.compare_digests().await?))
-}
-
-pub(super) async fn declare_lost(
-    State(control): ControlApiState,
-    Path(name): Path<String>,
-) -> Result<Json<DeclareSiteLostResponse>, Error> {
-    let site = control.partner_site()?;
-    if name != site.as_str() {
-        return Err(Error::Invalid(format!(
-            "`{name}` is not the other site, which is {site}"
-        )));
-    }
-    if control.deps.partner_link.is_partner_alive() {
-        return Err(Error::Conflict(format!(
-            "site {site} is not lost: one of its controllers answers. Switch all of them off first"
-        )));
-    }
-    control
-        .propose(Command::Sites(PartnerSiteCommand::DeclareLost(
-            site.clone(),
-        )))
-        .await?;
-    log::warn!(site:%; "the other site was declared lost");
-    Ok(Json(DeclareSiteLostResponse { lost: site.into() }))
 }
 
 /// Adopts a life of the other site that waits for an operator, in place of the current one.
@@ -219,8 +192,17 @@ fn read_segment_page(
     store_reader: &StoreReader,
     from: u64,
 ) -> anyhow::Result<SiteAuditSegmentPage> {
-    let trail = store_reader.audit_trail()?;
-    let mut page = SiteAuditSegmentPage::default();
+    let (trail, rows) = store_reader.audit_trail_and_rows()?;
+    let state = rows.load_outline()?;
+    let omitted = state.trail_extents().into_iter().filter_map(|extent| {
+        let ranges = state.omitted_records(extent.life);
+        (!ranges.is_empty()).then(|| (extent.life.to_string(), ranges.to_vec()))
+    });
+    let mut page = SiteAuditSegmentPage {
+        omitted: omitted.collect(),
+        missing: MissingRecordFinder::default().finish(&state),
+        ..SiteAuditSegmentPage::default()
+    };
     let mut segments = trail
         .segments
         .iter()
@@ -232,17 +214,8 @@ fn read_segment_page(
         .unwrap_or_default();
     page.next = segments.next().map(|segment| segment.number());
 
-    for frame in audit::frames(&bytes) {
-        let frame = frame?;
-        if frame.is_envelope()
-            && let AuditEvent::Envelope { life, frames } = frame.record()?.what
-        {
-            for copy in audit::frames(&frames) {
-                page.push(Some(life.to_string()), copy?)?;
-            }
-        } else {
-            page.push(None, frame)?;
-        }
-    }
+    audit::for_each_record(&bytes, |life, frame| {
+        page.push(life.map(|life| life.to_string()), frame)
+    })?;
     Ok(page)
 }

@@ -60,7 +60,9 @@ pub(super) async fn show_erasure_progress(
 ) -> Result<Json<ErasureProgress>, Error> {
     control.deps.raft.wait_for_flush().await?;
     let mut progress = control.erasure_progress();
-    if control.partner_site().is_ok() {
+    // A partner that has never been met has none of the data.
+    let state = control.deps.raft.state();
+    if control.partner_site().is_ok() && !state.read(|state| state.is_partner_expected()) {
         let responses = control
             .deps
             .partner_link

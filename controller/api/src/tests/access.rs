@@ -30,6 +30,8 @@ async fn pages_of_allowed_origins_may_call_the_api_and_read_errors() {
             .contains("access-control-allow-headers: authorization,x-stainless-os"),
         "{allowed:?}"
     );
+    let vary = "vary: origin, access-control-request-method, access-control-request-headers";
+    assert!(allowed.head.contains(vary), "{allowed:?}");
     let large = "x".repeat(ApiLimits::default().body_bytes + 1);
     for (path, body, status) in [
         (path, chat_body("say", json!({})), 200),

@@ -771,11 +771,10 @@ fn embed(job: &WorkerJob) -> Vec<JobEvent> {
         matches.count() as f32
     };
     let inputs = job.inputs().expect("the lengths fit the prompt");
-    let vectors = inputs.iter().skip(delivered as usize).map(|input| {
-        [b'a', b'b', b'c']
-            .map(|letter| count(input, letter))
-            .to_vec()
-    });
+    let vectors = inputs
+        .iter()
+        .skip(delivered as usize)
+        .map(|input| b"abc".map(|letter| count(input, letter)).to_vec());
     let mut events: Vec<_> = (delivered..)
         .zip(vectors)
         .map(|(first, vector)| JobEvent::Embeddings {

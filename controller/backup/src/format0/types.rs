@@ -235,6 +235,7 @@ impl From<Format0EngineOptions> for EngineOptions {
         Self {
             external: None,
             draft: None,
+            is_calibrated: false,
             max_batch: old.max_batch,
             max_context: old.max_context,
             threads: old.threads,

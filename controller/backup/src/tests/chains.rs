@@ -8,7 +8,7 @@ use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::erasures::ErasureRecord;
 use izar_state::fixture::{apply, name};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::archive::BackupArchiveEntry;

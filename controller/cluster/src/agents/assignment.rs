@@ -31,7 +31,9 @@ pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -
         .filter_map(|(worker, placement)| Some((worker, placement.for_agent(agent)?)));
     // An older agent could not decode its assignment. The planner moves such a worker elsewhere.
     let placements = placements.filter(|(_, placement)| {
-        placement.engine.quant != WeightQuantization::Int4Experts || level >= level::FEATURE_LEVEL_3
+        let engine = &placement.engine;
+        (engine.quant != WeightQuantization::Int4Experts || level >= level::FEATURE_LEVEL_3)
+            && (!engine.is_calibrated || level >= level::FEATURE_LEVEL_5)
     });
     let specs = placements.filter_map(|(worker, placement)| {
         let model = config.models.get(&placement.revision)?;
@@ -191,6 +193,19 @@ mod tests {
         assert_eq!(
             workers(level::FEATURE_LEVEL_2),
             workers(level::FEATURE_LEVEL_3)[1..]
+        );
+    }
+
+    #[test]
+    fn an_older_agent_gets_no_calibrated_worker() {
+        let mut config = config("m 1, n 1", "m.0@a1 n.0@a1");
+        let place = config.plan.workers.values_mut().next().unwrap();
+        place.engine.is_calibrated = true;
+        let workers = |level| build_assignment(&config, &"a1".parse().unwrap(), level).workers;
+        assert!(workers(level::FEATURE_LEVEL_5)[0].engine.is_calibrated);
+        assert_eq!(
+            workers(level::FEATURE_LEVEL_4),
+            workers(level::FEATURE_LEVEL_5)[1..]
         );
     }
 

@@ -1,25 +1,26 @@
-//! An export: the records of this site and its copies of the other site's, and a signed manifest.
+//! An export: the records of this site and its copies of other lives' trails, and a signed manifest.
 //!
 //! For each trail, a folder has `NAME.jsonl` with a record on each line, and `NAME.leaves` with the 32-byte
 //! hash of each line. The manifest signs the latter, so that a change is located to the record. The
 //! controller sends everything as one stream of lines, in which `#` begins those that are not records.
 //! Everything here blocks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufWriter, Write};
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use izar_admin_types::audit::cef;
 use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
+use izar_admin_types::audit::{MissingAuditRecords, cef};
 use izar_common::blob::Sha256Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, AuditSignature};
 use izar_consensus::store::{AuditSegment, SealedAuditSegment, StoreReader};
 use izar_state::audit::{
-    self, AuditEvent, AuditFrameBuffer, AuditRecordLeadingFields, AuditTrailPosition,
+    self, AuditFrameBuffer, AuditRecordFrame, AuditRecordLeadingFields, AuditTrailPosition,
     AuditTrailProgress,
 };
 use izar_state::base::merkle;
@@ -27,10 +28,14 @@ use izar_state::sites::SiteLife;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::search;
+use super::index::AuditIndexStore;
+use super::missing::MissingRecordFinder;
+use super::search::{self, AuditScanStart, AuditSearchQuery};
 
 pub const AUDIT_EXPORT_MANIFEST_FILE: &str = "manifest.json";
 const AUDIT_EXPORT_IO_BUFFER_BYTES: usize = 1 << 20;
+/// How far the times of a life's records are out of order, because the clocks of its controllers differ.
+const RECORD_TIME_DISORDER_MS: u64 = 60_000;
 
 /// What an export contains. Later versions may add optional fields.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,6 +47,9 @@ pub struct AuditExportManifest {
     /// Keys that signed checkpoints before the master key was replaced, or meanwhile.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_signers: Vec<AuditCheckpointSignerKey>,
+    /// What the site is known to lack. These records may belong to any period.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<MissingAuditRecords>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +63,9 @@ pub struct AuditExportManifestEntry {
     /// Only for the site's own trail, from feature level 3 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub beginning: Option<RetainedTrailStart>,
+    /// The ranges that were not copied because they had expired, or are also part of another life's trail.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<(u64, u64)>,
 }
 
 /// Where the trail begins on the controller, whatever period was exported.
@@ -94,6 +105,7 @@ struct AuditExportWriter<'a, W> {
     trails: BTreeMap<String, TrailExportProgress>,
     /// How many of this site's checkpoints it has sent.
     checkpoints_sent: usize,
+    missing: MissingRecordFinder,
 }
 
 #[derive(Default)]
@@ -148,6 +160,7 @@ impl SignedAuditExportManifest {
 /// Sends the whole segments that cover a period in Unix milliseconds, and the checkpoints that sign them.
 pub fn send(
     disk: &StoreReader,
+    indexes: &AuditIndexStore,
     site: &SiteId,
     period: (u64, u64),
     key: &AuditKey,
@@ -160,15 +173,17 @@ pub fn send(
         site,
         trails: BTreeMap::new(),
         checkpoints_sent: 0,
+        missing: MissingRecordFinder::default(),
     };
-    let control_line = match writer.write_period(disk, period) {
+    let control_line = match writer.write_period(disk, indexes, period) {
         Err(error) => AuditExportControlLine::Failed(format!("{error:#}")),
-        Ok(trails) => {
+        Ok((trails, missing)) => {
             let manifest = AuditExportManifest {
                 site: site.clone(),
                 created_ms: wall_ms(),
                 trails,
                 other_signers,
+                missing,
             };
             AuditExportControlLine::End(SignedAuditExportManifest::new(json!(manifest), key))
         }
@@ -228,15 +243,20 @@ pub fn receive(
 }
 
 impl<W: Write> AuditExportWriter<'_, W> {
-    /// Sends the segments of a period, and describes what it has sent.
+    /// Sends the segments of a period, and describes what it has sent and what it lacks.
     fn write_period(
         &mut self,
         disk: &StoreReader,
+        indexes: &AuditIndexStore,
         (since_ms, until_ms): (u64, u64),
-    ) -> anyhow::Result<BTreeMap<String, AuditExportManifestEntry>> {
+    ) -> anyhow::Result<(
+        BTreeMap<String, AuditExportManifestEntry>,
+        Vec<MissingAuditRecords>,
+    )> {
         let (trail, rows) = disk.audit_trail_and_rows()?;
-        let start = rows.load_outline()?.audit_trail_start();
+        let state = rows.load_outline()?;
         drop(rows);
+        let start = state.audit_trail_start();
         let first = trail.first_record_seq()?;
         let beginning = start.map(|start| RetainedTrailStart {
             first,
@@ -248,7 +268,7 @@ impl<W: Write> AuditExportWriter<'_, W> {
         } = trail.audit_progress()?;
         let mut signed = signed.size;
         let mut checkpoints_needed = None;
-        for segment in &trail.segments {
+        for (at, segment) in trail.segments.iter().enumerate() {
             if matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last_ms < since_ms) {
                 continue;
             }
@@ -257,11 +277,14 @@ impl<W: Write> AuditExportWriter<'_, W> {
             {
                 // The checkpoints of copies may come any time later.
                 copies.values_mut().for_each(|signed| *signed = 0);
+                if !copies.is_empty() {
+                    self.write_late_copies(disk, indexes, &trail.segments[at..], until_ms)?;
+                }
                 break;
             }
-            let sent = segment
-                .read()
-                .and_then(|bytes| self.write_frames(&bytes, None));
+            let sent = segment.read().and_then(|bytes| {
+                audit::for_each_record(&bytes, |life, frame| self.write_record(life, &frame))
+            });
             sent.with_context(|| format!("audit segment {}", segment.number()))?;
             if let (AuditSegment::Sealed { sealed, .. }, None) = (segment, checkpoints_needed)
                 && sealed.last_ms > until_ms
@@ -286,54 +309,99 @@ impl<W: Write> AuditExportWriter<'_, W> {
                         signed,
                         leaves: leaves.finish(),
                         beginning: beginning.filter(|_| life.is_none()),
+                        omitted: life
+                            .map_or(Vec::new(), |life| state.omitted_records(life).to_vec()),
                     },
                 ))
             };
-        std::mem::take(&mut self.trails)
-            .into_iter()
-            .map(describe)
-            .collect()
+        let trails = std::mem::take(&mut self.trails).into_iter().map(describe);
+        let missing = std::mem::take(&mut self.missing).finish(&state);
+        Ok((trails.collect::<anyhow::Result<_>>()?, missing))
     }
 
-    /// Sends the records in `bytes`. `life` is set for the frames in an envelope.
-    fn write_frames(&mut self, bytes: &[u8], life: Option<SiteLife>) -> anyhow::Result<()> {
-        for frame in audit::frames(bytes) {
-            let frame = frame?;
-            if frame.is_envelope()
-                && let AuditEvent::Envelope { life, frames } = frame.record()?.what
-            {
-                self.write_frames(&frames, Some(life))?;
-                continue;
-            }
-            let prefix = AuditRecordLeadingFields::parse(frame.payload())
-                .ok_or(audit::Error::Damaged(frame.offset))?;
-            ensure!(
-                life.is_some() || prefix.site == self.site.as_str(),
-                "record {} was changed: it names site {}",
-                prefix.seq,
-                prefix.site
-            );
-            self.checkpoints_sent += usize::from(life.is_none() && prefix.event == "checkpoint");
-            let name = life.map_or(prefix.site.into(), |life| format!("{}.{life}", prefix.site));
-            if name != self.current_trail {
-                self.current_trail.clone_from(&name);
-                self.write_control_line(&AuditExportControlLine::Trail(name.clone()))?;
-            }
-            let TrailExportProgress { runs, leaves, .. } =
-                self.trails
-                    .entry(name)
-                    .or_insert_with(|| TrailExportProgress {
-                        life,
-                        ..TrailExportProgress::default()
-                    });
-            match runs.last_mut() {
-                Some((_, last)) if *last + 1 == prefix.seq => *last += 1,
-                _ => runs.push((prefix.seq, prefix.seq)),
-            }
-            leaves.update(&merkle::leaf_hash(frame.payload()).0);
-            self.out.write_all(frame.payload())?;
-            self.out.write_all(b"\n")?;
+    /// Sends the records of the period that were copied after it, as those that a rebuilt site gets back are.
+    fn write_late_copies(
+        &mut self,
+        disk: &StoreReader,
+        indexes: &AuditIndexStore,
+        later_segments: &[AuditSegment],
+        until_ms: u64,
+    ) -> anyhow::Result<()> {
+        let query = AuditSearchQuery {
+            until_ms: Some(until_ms),
+            ..AuditSearchQuery::default()
+        };
+        let mut last_segment = 0;
+        search::scan(
+            disk,
+            indexes,
+            &query,
+            AuditScanStart::FROM_NEWEST,
+            |position, _| {
+                last_segment = position.segment;
+                Ok(ControlFlow::Break(()))
+            },
+        )?;
+
+        let end_ms = until_ms.saturating_add(RECORD_TIME_DISORDER_MS);
+        let mut past_period = BTreeSet::new();
+        for segment in later_segments
+            .iter()
+            .take_while(|segment| segment.number() <= last_segment)
+        {
+            let mut write = |life: Option<SiteLife>, frame: AuditRecordFrame<'_>| {
+                let fields = AuditRecordLeadingFields::parse(frame.payload());
+                if fields.is_some_and(|fields| fields.ms >= end_ms) {
+                    past_period.insert(life);
+                }
+                if life.is_none() || past_period.contains(&life) {
+                    return Ok(());
+                }
+                self.write_record(life, &frame)
+            };
+            let sent = segment
+                .read()
+                .and_then(|bytes| audit::for_each_record(&bytes, &mut write));
+            sent.with_context(|| format!("audit segment {}", segment.number()))?;
         }
+        Ok(())
+    }
+
+    /// `life` is set for a copied record.
+    fn write_record(
+        &mut self,
+        life: Option<SiteLife>,
+        frame: &AuditRecordFrame<'_>,
+    ) -> anyhow::Result<()> {
+        let prefix = AuditRecordLeadingFields::parse(frame.payload())
+            .ok_or(audit::Error::Damaged(frame.offset))?;
+        ensure!(
+            life.is_some() || prefix.site == self.site.as_str(),
+            "record {} was changed: it names site {}",
+            prefix.seq,
+            prefix.site
+        );
+        self.missing.add(life, &prefix, frame)?;
+        self.checkpoints_sent += usize::from(life.is_none() && prefix.event == "checkpoint");
+        let name = life.map_or(prefix.site.into(), |life| format!("{}.{life}", prefix.site));
+        if name != self.current_trail {
+            self.current_trail.clone_from(&name);
+            self.write_control_line(&AuditExportControlLine::Trail(name.clone()))?;
+        }
+        let TrailExportProgress { runs, leaves, .. } =
+            self.trails
+                .entry(name)
+                .or_insert_with(|| TrailExportProgress {
+                    life,
+                    ..TrailExportProgress::default()
+                });
+        match runs.last_mut() {
+            Some((_, last)) if *last + 1 == prefix.seq => *last += 1,
+            _ => runs.push((prefix.seq, prefix.seq)),
+        }
+        leaves.update(&merkle::leaf_hash(frame.payload()).0);
+        self.out.write_all(frame.payload())?;
+        self.out.write_all(b"\n")?;
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Finds records of both sites by time, key, administrator, end user, project, route, provider, guard, status,
 //! event or request id. Blocks on the disk.
 
+use std::io::Read;
 use std::ops::{ControlFlow, Range};
 use std::str::FromStr;
 
@@ -78,6 +79,54 @@ pub fn find_page(
             ControlFlow::Continue(())
         })
     })?;
+    Ok(page)
+}
+
+/// Returns up to `limit` records of the site's own trail, oldest first. `after` must not lie within an envelope.
+///
+/// A search by site would also find the copies of the site's ended lives.
+pub(crate) fn own_page(
+    disk: &StoreReader,
+    after: AuditTrailPosition,
+    limit: usize,
+) -> anyhow::Result<AuditSearchPage> {
+    let trail = disk.audit_trail()?;
+    let mut page = AuditSearchPage {
+        end: trail.end(),
+        ..AuditSearchPage::default()
+    };
+    let mut page_bytes = 0;
+    for segment in trail
+        .segments
+        .iter()
+        .filter(|segment| segment.number() >= after.segment)
+    {
+        let number = segment.number();
+        let start = if number == after.segment {
+            after.offset
+        } else {
+            0
+        };
+        let mut bytes = Vec::new();
+        let read = segment
+            .reader(start)
+            .and_then(|mut reader| reader.read_to_end(&mut bytes));
+        read.with_context(|| format!("read audit segment {number}"))?;
+        for frame in audit::frames(&bytes) {
+            let frame =
+                frame.with_context(|| format!("read audit segment {number} from byte {start}"))?;
+            if frame.is_envelope() {
+                continue;
+            }
+            let position = AuditTrailPosition::new(number, start as usize + frame.end());
+            page.records.push(to_search_entry(position, &frame)?);
+            page_bytes += frame.bytes.len();
+            page.is_full = page.records.len() >= limit || page_bytes >= MAX_AUDIT_SEARCH_PAGE_BYTES;
+            if page.is_full {
+                return Ok(page);
+            }
+        }
+    }
     Ok(page)
 }
 

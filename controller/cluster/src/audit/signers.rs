@@ -68,3 +68,13 @@ impl AuditTrail {
         keys
     }
 }
+
+/// The signers of the trails that a site has copied. It knows where a replaced key stopped only in its own trail, and
+/// its ended lives have the same name, but numbers of their own.
+pub(super) fn for_copies(signers: &[AuditCheckpointSignerKey]) -> Vec<AuditCheckpointSignerKey> {
+    let unbounded = |signer: &AuditCheckpointSignerKey| AuditCheckpointSignerKey {
+        public_key: signer.public_key,
+        until: BTreeMap::new(),
+    };
+    signers.iter().map(unbounded).collect()
+}

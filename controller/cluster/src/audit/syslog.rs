@@ -20,8 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::index::AuditIndexStore;
-use super::search::{self, AuditScanStart, AuditSearchQuery};
+use super::search;
 use crate::problems::ProblemRegistry;
 
 /// The pause when there is nothing new, and after a failure.
@@ -38,16 +37,10 @@ const MAX_SYSLOG_WRITE_BYTES: usize = 16 << 10;
 const SYSLOG_PRIORITY: u8 = 13 * 8 + 6;
 
 /// Runs for ever. Cancellation-safe.
-pub(super) async fn forward(
-    settings: &Settings,
-    raft: &RaftHandle,
-    indexes: &AuditIndexStore,
-    problems: &ProblemRegistry,
-) {
+pub(super) async fn forward(settings: &Settings, raft: &RaftHandle, problems: &ProblemRegistry) {
     let forwarder = SyslogForwarder {
         settings,
         raft,
-        indexes,
         problems,
     };
     loop {
@@ -69,7 +62,6 @@ pub(super) async fn forward(
 struct SyslogForwarder<'a> {
     settings: &'a Settings,
     raft: &'a RaftHandle,
-    indexes: &'a AuditIndexStore,
     problems: &'a ProblemRegistry,
 }
 
@@ -108,26 +100,12 @@ impl SyslogForwarder<'_> {
     /// Returns when this controller no longer leads.
     async fn send(&self, mut stream: impl AsyncRead + AsyncWrite + Unpin) -> anyhow::Result<()> {
         let state = self.raft.state();
-        let (site, mut sent) =
-            state.read(|state| (state.site().to_string(), state.audit_progress().forwarded));
+        let mut sent = state.read(|state| state.audit_progress().forwarded);
         let mut delivered = sent;
         let mut unconfirmed = (sent, Instant::now());
         while self.is_leader() {
             let disk = self.raft.disk_reader();
-            let indexes = self.indexes.clone();
-            let query = AuditSearchQuery {
-                site: Some(site.clone()),
-                ..AuditSearchQuery::default()
-            };
-            let read = move || {
-                search::find_page(
-                    &disk,
-                    &indexes,
-                    &query,
-                    AuditScanStart::After(sent),
-                    MAX_SYSLOG_BATCH_RECORDS,
-                )
-            };
+            let read = move || search::own_page(&disk, sent, MAX_SYSLOG_BATCH_RECORDS);
             let page = spawn_blocking(read).await??;
             let messages: String = page
                 .records

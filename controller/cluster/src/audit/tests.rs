@@ -19,7 +19,7 @@ use izar_state::audit::{
 use izar_state::command::{Command, CommandBatch, ControllerIncarnation};
 use izar_state::fixture::{self, name};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::index::AuditIndexStore;
@@ -133,6 +133,7 @@ impl Site {
         let mut stream = Vec::new();
         export::send(
             &self.store.reader(),
+            &AuditIndexStore::new(self.dir.path()),
             &name("a"),
             period,
             &self.key,

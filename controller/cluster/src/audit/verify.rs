@@ -11,6 +11,7 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
+use izar_admin_types::audit::{MissingAuditRecords, is_gap_omitted};
 use izar_common::blob;
 use izar_common::id::Hash;
 use izar_state::audit::{
@@ -36,6 +37,8 @@ pub struct AuditExportVerificationReport {
     pub public_key: Hash,
     pub created_ms: u64,
     pub trails: Vec<TrailVerificationReport>,
+    /// What the site was known to lack. That is no fault of the export.
+    pub missing: Vec<MissingAuditRecords>,
 }
 
 /// The result for one trail.
@@ -54,6 +57,9 @@ pub struct TrailVerificationReport {
     pub faults: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub beginning: Option<RetainedTrailStart>,
+    /// See [`AuditExportManifestEntry::omitted`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub omitted: Vec<(u64, u64)>,
 }
 
 /// Compares lines with the hashes that the manifest signs.
@@ -100,15 +106,18 @@ pub fn verify_export(
     }
 
     let signers = AuditCheckpointSignerKey::all(public_key, &manifest.other_signers);
+    let copy_signers = super::signers::for_copies(&signers);
     let mut trails = Vec::new();
     for (name, trail) in &manifest.trails {
         let mut report = TrailVerificationReport {
             name: name.clone(),
             beginning: trail.beginning,
+            omitted: trail.omitted.clone(),
             ..TrailVerificationReport::default()
         };
         let is_copy = name != manifest.site.as_str();
-        if let Err(error) = report.check(folder, trail, is_copy, &signers) {
+        let signers = if is_copy { &copy_signers } else { &signers };
+        if let Err(error) = report.check(folder, trail, is_copy, signers) {
             report.faults.push(format!("{error:#}"));
         }
         trails.push(report);
@@ -117,6 +126,7 @@ pub fn verify_export(
         public_key,
         created_ms: manifest.created_ms,
         trails,
+        missing: manifest.missing,
     })
 }
 
@@ -141,9 +151,11 @@ impl TrailVerificationReport {
         for pair in trail.runs.windows(2) {
             let before = pair[0].1;
             let after = pair[1].0;
-            self.faults.push(format!(
-                "record {after} follows record {before} on the controller"
-            ));
+            if !is_gap_omitted(&trail.omitted, before, after) {
+                self.faults.push(format!(
+                    "record {after} follows record {before} on the controller"
+                ));
+            }
         }
         let [lines, leaves] =
             ["jsonl", "leaves"].map(|extension| format!("{}.{extension}", self.name));

@@ -11,6 +11,8 @@ use tokio::time::Instant;
 /// The backoff after the first failure. It doubles up to the maximum.
 const INITIAL_MODEL_FETCH_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_MODEL_FETCH_BACKOFF: Duration = Duration::from_secs(5);
+/// After this many failures in a row, about 6 s, other models no longer wait for a model.
+const MAX_FAILURES_UNDER_WAY: u32 = 6;
 
 /// What to do now.
 #[derive(Debug, PartialEq, Eq)]
@@ -74,6 +76,12 @@ impl ModelFetchQueue {
             .iter()
             .filter(|(_, progress)| progress.remaining.is_empty())
             .map(|(revision, _)| *revision)
+    }
+    /// Whether a model has files left, and they can probably be had.
+    pub fn is_under_way(&self, revision: &Hash) -> bool {
+        self.0.get(revision).is_some_and(|progress| {
+            !progress.remaining.is_empty() && progress.failures < MAX_FAILURES_UNDER_WAY
+        })
     }
     pub fn next_action(&self, now: Instant) -> NextModelFetchAction {
         let mut earliest = None;

@@ -41,7 +41,9 @@ impl SiteClockTracker {
         date: &ReplicatedSiteClock,
     ) -> anyhow::Result<()> {
         let state = self.raft.state();
+        // A restored site may lack a legal hold that the other one knows.
         if !self.is_leader()
+            || state.read(ReplicatedState::is_catching_up)
             || state.read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_3
         {
             return Ok(());

@@ -67,7 +67,7 @@ pub fn import_folder(
         name,
         ModelFormat::Safetensors,
         files,
-        &bundle,
+        &options.storable(bundle),
         shape,
         store,
     )

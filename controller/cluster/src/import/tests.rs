@@ -581,3 +581,22 @@ fn an_encoder_without_pooling_is_refused() {
     }
     case.refused(&["modules.json", "is missing in"]);
 }
+
+#[test]
+fn the_prompt_format_of_an_early_v4_is_stored_from_level_5_on() {
+    let case = Case::of(&golden().with_file_name("deepseek-v4"));
+    for engine in [None, Some("vllm")] {
+        for (level, format) in [(4, "v4"), (5, "v4-preview")] {
+            let options = ModelImportOptions {
+                engine: engine.map(str::to_owned),
+                feature_level: Some(level),
+                ..ModelImportOptions::default()
+            };
+            let folder = case.dir.path().join("model");
+            let manifest = import(&folder, "v4", &options, &case.store).unwrap();
+            let json = std::fs::read(case.store.path(&manifest.text.hash)).unwrap();
+            let bundle: Value = serde_json::from_slice(&json).unwrap();
+            assert_eq!(bundle["deepseek"], format, "{engine:?} at level {level}");
+        }
+    }
+}

@@ -140,7 +140,7 @@ impl S3Bucket {
     /// The error for an object that should exist.
     pub(super) fn damaged_error(&self, name: &str) -> Error {
         let detail = format!(
-            "{} is missing or damaged; see docs/object-store.md",
+            "{} is missing or damaged; see docs/backup.md#object-store",
             self.object_url(name)
         );
         Error::new("an object is missing or damaged", detail)

@@ -45,6 +45,8 @@ pub(super) struct PartnerConnection {
     pub status: Arc<PartnerControllerStatus>,
     /// When `status` was requested.
     pub polled_at: Instant,
+    /// The same in Unix milliseconds.
+    pub polled_ms: u64,
     /// When it first named its life on this connection.
     pub life_seen_since: Instant,
     /// This site has accepted another life of the partner.
@@ -84,6 +86,11 @@ impl PartnerConnection {
     pub fn running_life(&self) -> Option<SiteLife> {
         self.status.term.and(self.status.life)
     }
+
+    /// Whether it belongs to the accepted life, and knows a leader.
+    fn is_usable(&self) -> bool {
+        !self.is_other_life && self.status.term.is_some()
+    }
 }
 
 impl PartnerSiteConnections {
@@ -100,12 +107,17 @@ impl PartnerSiteConnections {
     /// The partner's leader, or else a controller that can pass proposals on to it.
     pub fn best(&self) -> Option<PartnerConnection> {
         let connections = self.connections.borrow();
-        let with_quorum = connections
-            .values()
-            .filter(|contact| !contact.is_other_life && contact.status.term.is_some());
+        let with_quorum = connections.values().filter(|contact| contact.is_usable());
         with_quorum
             .max_by_key(|contact| (contact.status.term, contact.status.leads))
             .cloned()
+    }
+
+    /// When the latest heartbeat was sent that a controller with a quorum has answered, if it is still connected.
+    pub fn last_heartbeat(&self) -> Option<Instant> {
+        let connections = self.connections.borrow();
+        let with_quorum = connections.values().filter(|contact| contact.is_usable());
+        with_quorum.map(|contact| contact.polled_at).max()
     }
 
     /// Sends a request to the best contact. Gives up if the partner elects another leader meanwhile.
@@ -206,6 +218,7 @@ impl PartnerLinkShared {
                 Err(_) if !self.should_be_reachable(address) => {
                     sleep(PARTNER_MEMBERS_POLL_INTERVAL).await
                 }
+                Err(PeerConnectError::Unreachable { .. }) if self.is_silence_planned() => {}
                 Err(PeerConnectError::Unreachable { .. }) => self
                     .contacts
                     .report_problem(&activity, UNREACHABLE_PARTNER_HINT),
@@ -285,9 +298,11 @@ impl PartnerLinkShared {
                     });
                 }
                 Err(PartnerRequestError::Unreachable) => return,
-                Err(failure) => self
-                    .contacts
-                    .report_problem(&format!("controller {}", connection.peer().node), failure),
+                Err(failure) => {
+                    self.notice_own_retirement(&failure).await;
+                    let activity = format!("controller {}", connection.peer().node);
+                    self.contacts.report_problem(&activity, failure);
+                }
             }
             self.contacts.history().last_seen = Some(Instant::now());
             sleep(interval).await;
@@ -298,6 +313,7 @@ impl PartnerLinkShared {
         &self,
         connection: &PeerConnection,
     ) -> Result<PartnerConnection, PartnerRequestError> {
+        self.check_not_retired(connection)?;
         let polled_at = Instant::now();
         let polled_ms = wall_ms();
         let PartnerResponse::Standing(status) =
@@ -343,6 +359,7 @@ impl PartnerLinkShared {
             connection: connection.clone(),
             status: status.into(),
             polled_at,
+            polled_ms,
             life_seen_since,
             is_other_life,
             ahead_ms,

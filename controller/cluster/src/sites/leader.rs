@@ -48,7 +48,9 @@ impl PartnerLinkShared {
                 () = self.replicate_feed(PartnerReplicationFeed::Decisions) => {}
                 () = self.replicate_feed(PartnerReplicationFeed::Traffic) => {}
                 () = self.replicate_feed(PartnerReplicationFeed::Texts) => {}
+                () = self.return_trails() => {}
                 () = self.run_anti_entropy() => {}
+                () = self.follow_recovery_point() => {}
             }
         }
     }

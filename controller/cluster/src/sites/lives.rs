@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use izar_common::id::NodeRole;
 use izar_common::wire::level;
 use izar_state::ReplicatedState;
 use izar_state::partner::PartnerSite;
@@ -55,10 +56,7 @@ impl PartnerSiteLink {
         &self,
         life: SiteLife,
     ) -> Result<Option<PartnerSiteCommand>, PartnerRequestError> {
-        self.raft
-            .read_index()
-            .await
-            .map_err(PartnerRequestError::other)?;
+        self.read_index().await?;
         let link = self.link()?;
         let Some((partner, contact)) = link.partner().zip(link.contact_of(life)) else {
             return Ok(None);
@@ -66,7 +64,7 @@ impl PartnerSiteLink {
         if partner.met.contains(&life) {
             return Ok(Some(PartnerSiteCommand::TakeBack(life)));
         }
-        Ok(Some(meet_command(&partner, life, &contact)))
+        link.meet_command(&partner, life, &contact).await.map(Some)
     }
 }
 
@@ -74,19 +72,19 @@ impl PartnerLinkShared {
     /// Pairs the sites, and follows the partner's life and level. For the leader. Cancellation-safe.
     pub(super) async fn follow_lives(&self) {
         loop {
-            if let Some(command) = self.next_command()
-                && let Err(failure) = propose(&self.raft, command).await
-            {
+            if let Err(failure) = self.take_next_step().await {
                 self.contacts.report_problem("pairing", failure);
             }
             sleep(PARTNER_SPLIT_BRAIN_CHECK_INTERVAL).await;
         }
     }
 
-    /// Records rivals. Every controller does so, because a copy may reach only one. Cancellation-safe.
+    /// Records rivals, and refuses revoked certificates. Every controller does so, because a copy may reach only one.
+    /// Cancellation-safe.
     pub(super) async fn watch_rivals(&self) {
         loop {
             sleep(PARTNER_SPLIT_BRAIN_CHECK_INTERVAL).await;
+            self.refuse_revoked_controllers();
             for life in self.evaluate_lives().new_rivals {
                 self.contacts.history().unrecorded_rivals.insert(life);
                 log::warn!(life:%; "a second cluster runs as the other site, and is ignored; see: izar sites");
@@ -144,20 +142,64 @@ impl PartnerLinkShared {
         })
     }
 
-    fn next_command(&self) -> Option<PartnerSiteCommand> {
+    async fn take_next_step(&self) -> Result<(), PartnerRequestError> {
         let site = &self.settings.site;
+        if self.is_partner_retired() {
+            return Ok(());
+        }
         let is_paired = |partner: &PartnerSite| partner.site == *site && partner.own_life.is_some();
         let Some(partner) = self.partner().filter(is_paired) else {
-            return Some(PartnerSiteCommand::Pair {
+            let pair = PartnerSiteCommand::Pair {
                 partner: site.clone(),
                 life: SiteLife(rand::random_range(1..=u64::MAX)),
-            });
+            };
+            return propose(&self.raft, pair).await;
         };
-        if let Some(life) = self.evaluate_lives().adopt {
-            return Some(meet_command(&partner, life, &self.contact_of(life)?));
+        if let Some(life) = self.evaluate_lives().adopt
+            && let Some(contact) = self.contact_of(life)
+        {
+            let meet = self.meet_command(&partner, life, &contact).await?;
+            return propose(&self.raft, meet).await;
         }
-        let level = self.contact_of(*partner.met.last()?)?.status.level;
-        (level != partner.level).then_some(PartnerSiteCommand::Level(level))
+        let accepted = partner.met.last().and_then(|life| self.contact_of(*life));
+        match accepted.map(|contact| contact.status.level) {
+            Some(level) if level != partner.level => {
+                propose(&self.raft, PartnerSiteCommand::Level(level)).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn meet_command(
+        &self,
+        partner: &PartnerSite,
+        life: SiteLife,
+        contact: &PartnerConnection,
+    ) -> Result<PartnerSiteCommand, PartnerRequestError> {
+        let own_level = self.raft.state().read(ReplicatedState::level);
+        if partner.met.is_empty() {
+            if own_level >= level::FEATURE_LEVEL_5 {
+                return self.join_command(life, contact).await;
+            }
+            self.check_meeting_without_yielding(contact).await?;
+        }
+        Ok(PartnerSiteCommand::Meet {
+            was: partner.met.last().copied(),
+            life,
+            first_met: contact.status.first_met,
+        })
+    }
+
+    /// A controller that is new, or was restored, has not been told of them by the partner, which may be down.
+    fn refuse_revoked_controllers(&self) {
+        let revoked: Vec<_> = self.raft.state().read(|state| {
+            let list = state.revocations_of(&self.settings.site);
+            list.into_iter()
+                .flat_map(|list| list.iter())
+                .filter(|revocation| revocation.role == NodeRole::Controller)
+                .collect()
+        });
+        self.endpoint.revoke(revoked);
     }
 
     fn evaluate_lives(&self) -> RebuiltPartnerAdoptionDecision {
@@ -197,18 +239,6 @@ impl PartnerLinkShared {
 
     fn partner(&self) -> Option<PartnerSite> {
         self.raft.state().read(|state| state.partner().cloned())
-    }
-}
-
-fn meet_command(
-    partner: &PartnerSite,
-    life: SiteLife,
-    contact: &PartnerConnection,
-) -> PartnerSiteCommand {
-    PartnerSiteCommand::Meet {
-        was: partner.met.last().copied(),
-        life,
-        first_met: contact.status.first_met,
     }
 }
 

@@ -14,6 +14,7 @@ use izar_common::wire::{Extensible, WireMessage};
 use izar_state::partner::PartnerReplicationFeed;
 use izar_state::sites::digest::{AntiEntropyDigest, AntiEntropyExpiryCutoff};
 use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
+use izar_state::sites::trail_return::{TrailReturn, TrailReturnReceipt};
 use izar_state::sites::{CrossSiteRejection, DrillFault, SenderReceiverSiteLives, SiteLife};
 use izar_state::turns::quota_shares::QuotaTransferRequest;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,14 @@ pub enum PartnerRequest {
     },
     /// Level 2.
     Controllers,
+    /// Level 5. When was its oldest setting made?
+    FirstSetting,
+    /// A question about carrying on alone, as JSON. Level 5.
+    Survival(String),
+    /// Level 5.
+    Trails(Extensible<TrailReturn>),
+    /// Level 5. What is the hash of the record with this number in its own trail?
+    RecordHash(u64),
 }
 
 /// What an operator wants to know about the other site.
@@ -62,6 +71,11 @@ pub enum PartnerResponse {
     Digest(AntiEntropyDigest),
     Json(String),
     Controllers(Extensible<ControllerAddressList>),
+    /// In Unix milliseconds; `None` if it has no setting.
+    FirstSetting(Option<u64>),
+    Trails(Extensible<TrailReturnReceipt>),
+    /// `None` if it does not have the record.
+    RecordHash(Option<Hash>),
 }
 
 /// A controller's description of itself and its site.
@@ -128,11 +142,17 @@ pub async fn send_request(
 ) -> Result<PartnerResponse, PartnerRequestError> {
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Partner).await.ok()?;
-        if !matches!(request, PartnerRequest::Merge(shipment) if shipment.feed != PartnerReplicationFeed::Decisions)
-        {
-            // Ahead of conversations, which are ahead of model files.
-            let _ = tx.get_mut().set_priority(1);
-        }
+        let priority = match request {
+            // Like model files.
+            PartnerRequest::Trails(message) if message.part.is_some() => -1,
+            PartnerRequest::Merge(shipment)
+                if shipment.feed != PartnerReplicationFeed::Decisions =>
+            {
+                0
+            }
+            _ => 1,
+        };
+        let _ = tx.get_mut().set_priority(priority);
         tx.send(request).await.ok()?;
         quic::finish(&mut tx);
         Some(rx.expect().await)

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use izar_admin_types::sites::PartnerSiteReport;
 use izar_common::clock::wall_ms;
+use izar_common::id::SiteId;
 use izar_state::ReplicatedState;
 use izar_state::calendar::ZonedDayCache;
+use izar_state::partner::leaves::SiteLeavePhase;
 use izar_state::sites::feed::{CrossSiteRowId, ReplicationBacklog};
-use izar_state::turns::usage::{CalendarDay, QuotaAccountId};
+use izar_state::turns::usage::CalendarDay;
 
 use super::contacts::PartnerConnection;
 use super::{PartnerLinkShared, PartnerSiteLink};
@@ -21,17 +23,22 @@ const CLOCK_SKEW_WARNING_MS: u64 = 500;
 const SITE_REPORT_QUOTA_LOOKBACK_MS: u64 = 2 * 86_400_000;
 /// The most dangling references that are listed.
 const MAX_LISTED_DANGLING_REFERENCES: usize = 100;
+const NO_PARTNER_SETTING_PROBLEM: &str =
+    "this controller's configuration has no [partner]; add it, or declare the other site lost";
 
 impl PartnerSiteLink {
     /// `None` without a partner.
     pub fn report(&self) -> Option<PartnerSiteReport> {
         let mut report = self.report_without_problems()?;
         report.problems = match &self.link {
-Some(link) => link.problems(&report),
-None if report.declared_lost => Vec::new(),
-None => vec!["this controller's configuration has no [partner]; add it, or declare the other site lost".to_owned()],
-};
+            Some(link) => link.problems(&report),
+            None if report.declared_lost => Vec::new(),
+            None => vec![NO_PARTNER_SETTING_PROBLEM.to_owned()],
+        };
         self.raft.state().read(|state| {
+            // While the link works, the partner counts these records in its backlog.
+            let stranded = describe_unreturned_records(state).filter(|_| !report.connected);
+            report.problems.extend(stranded);
             report.problems.extend(
                 describe_unsent_texts(state)
                     .into_iter()
@@ -43,12 +50,13 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
         Some(report)
     }
 
-    /// Whether any controller of the partner responds, with or without a quorum.
-    pub fn is_partner_alive(&self) -> bool {
-        let last_seen = self
-            .link
-            .as_ref()
-            .and_then(|link| link.contacts.history().last_seen);
+    /// Whether any controller of a site responds, with or without a quorum. Only the site in the settings can.
+    pub fn is_site_alive(&self, site: &SiteId) -> bool {
+        let link = self.link.as_ref();
+        let Some(link) = link.filter(|link| link.settings.site == *site) else {
+            return false;
+        };
+        let last_seen = link.contacts.history().last_seen;
         self.is_connected() || last_seen.is_some_and(|at| at.elapsed() < PARTNER_LIVENESS_TIMEOUT)
     }
 
@@ -132,7 +140,10 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
             let partner = state.partner()?;
             let lives = best.as_ref().and_then(|best| best.status.lives);
             let connected = lives.is_some_and(|lives| Some(lives.reversed()) == partner.lives());
-            let mut outgoing = ReplicationBacklog::of(state, self.raft.clock().now().ms());
+            let mut outgoing = match &self.link {
+                Some(link) => link.backlog(state),
+                None => ReplicationBacklog::of(state, self.raft.clock().now().ms()),
+            };
             if !connected {
                 outgoing.lag_ms = outgoing.lag_ms.max(last.as_ref().map_or(0, age_ms));
             }
@@ -140,8 +151,12 @@ None => vec!["this controller's configuration has no [partner]; add it, or decla
                 site: partner.site.clone(),
                 connected,
                 declared_lost: state.is_partner_lost(),
-                catching_up: partner.is_catching_up,
-                synchronous: !partner.is_behind,
+                catching_up: partner.is_catching_up
+                    || state
+                        .own_leave()
+                        .is_some_and(|leave| leave.phase == SiteLeavePhase::Returning),
+                synchronous: !partner.is_behind && !state.is_partner_joining(),
+                joining: state.is_partner_joining(),
                 outgoing,
                 incoming: last.as_ref().map(|last| ReplicationBacklog {
                     lag_ms: last.status.backlog.lag_ms.saturating_add(age_ms(last)),
@@ -164,6 +179,18 @@ impl PartnerLinkShared {
         let own_version = env!("CARGO_PKG_VERSION");
         problems.extend(self.unconfirmed_lives());
         problems.extend(self.own_life_problem());
+        if !report.catching_up
+            && self
+                .raft
+                .state()
+                .read(ReplicatedState::may_lack_partner_keys)
+        {
+            problems.push(format!(
+                "this site began empty and has not met site {}, so it answers unknown keys with 503",
+                report.site
+            ));
+        }
+        problems.extend(self.trail_return_problem());
         let contacts = self.contacts.by_node();
         if !contacts.is_empty() && self.contacts.best().is_none() {
             problems.push(format!("site {} answers, but has no quorum", report.site));
@@ -191,12 +218,23 @@ impl PartnerLinkShared {
 
 /// A day that is over in every time zone.
 pub(super) fn recent_day() -> CalendarDay {
-    ZonedDayCache::default()
-        .today(
-            "UTC",
-            wall_ms().saturating_sub(SITE_REPORT_QUOTA_LOOKBACK_MS),
+    day_over_at(wall_ms())
+}
+
+fn day_over_at(ms: u64) -> CalendarDay {
+    let earlier_ms = ms.saturating_sub(SITE_REPORT_QUOTA_LOOKBACK_MS);
+    ZonedDayCache::default().today("UTC", earlier_ms).day
+}
+
+fn describe_unreturned_records(state: &ReplicatedState) -> Option<String> {
+    let partner = state.partner()?;
+    let count = state.awaited_record_count();
+    (count > 0).then(|| {
+        format!(
+            "{count} audit records of earlier lives have not arrived from site {}; keep its disks and backups",
+            partner.site
         )
-        .day
+    })
 }
 
 fn describe_unsent_texts(state: &ReplicatedState) -> Option<String> {
@@ -208,26 +246,28 @@ fn describe_unsent_texts(state: &ReplicatedState) -> Option<String> {
     ))
 }
 
-/// Describes the quotas that were exceeded while a site counted as lost.
+/// Describes the quotas that were overdrawn in the last days, or during an outage that has ended in them. A site that
+/// returns after weeks brings what it spent on the day it failed.
 fn describe_overdrafts(state: &ReplicatedState) -> Vec<String> {
-    if state.losses().all(|loss| {
-        loss.until_ms
-            .is_some_and(|until_ms| until_ms + SITE_REPORT_QUOTA_LOOKBACK_MS < wall_ms())
-    }) {
-        return Vec::new();
-    }
-    let describe = |(day, account)| {
-        let account = match account {
-            QuotaAccountId::Key(id) => format!("key {id}"),
-            project => project.to_string(),
-        };
+    let now_ms = wall_ms();
+    let is_recent = |ms: u64| ms.saturating_add(SITE_REPORT_QUOTA_LOOKBACK_MS) >= now_ms;
+    let had_outage = state
+        .losses()
+        .any(|loss| loss.until_ms.is_none_or(is_recent));
+    let just_ended = state
+        .losses()
+        .filter(|loss| loss.until_ms.is_some_and(is_recent));
+    let since_ms = just_ended.map(|loss| loss.from_ms).fold(now_ms, u64::min);
+    let describe = |overdraft| {
         format!(
-            "{account} exceeded its quota on {day}; a site may have served while it was declared lost"
+            "{overdraft}; unless the quota was lowered, a site had spent a part that the other could not know of \
+             when it took over. See: izar usage"
         )
     };
-    state
-        .overdrawn_accounts(recent_day())
+    let overdrafts = state.quota_overdrafts(day_over_at(since_ms));
+    overdrafts
         .into_iter()
+        .filter(|overdraft| had_outage || overdraft.has_ended_life)
         .map(describe)
         .collect()
 }

@@ -14,7 +14,7 @@ use izar_consensus::raft::disk_space::DISK_RESERVATION_THRESHOLD_BYTES;
 use izar_state::audit;
 use izar_state::base::text::SealedTextId;
 use izar_state::partner::PartnerReplicationFeed;
-use izar_state::sites::feed::{CrossSiteRowBatch, ReplicationBacklog};
+use izar_state::sites::feed::CrossSiteRowBatch;
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{CrossSiteRejection, PartnerSiteCommand};
 use tokio::task::{JoinSet, block_in_place};
@@ -39,7 +39,7 @@ impl PartnerLinkShared {
             running.spawn(tasks::reporting_panic(
                 "partner-request",
                 self.clone()
-                    .serve_stream(connection.stable_id(), stream_kind, tx, rx),
+                    .serve_stream(connection.clone(), stream_kind, tx, rx),
             ));
             while running.try_join_next().is_some() {}
             if running.len() >= MAX_CONCURRENT_PARTNER_REQUESTS {
@@ -51,18 +51,24 @@ impl PartnerLinkShared {
     /// Errors only mean that the stream is gone, which the partner notices itself.
     async fn serve_stream(
         self: Arc<Self>,
-        connection_id: usize,
+        connection: PeerConnection,
         stream_kind: StreamKind,
         mut tx: StreamSender,
         mut rx: StreamReceiver,
     ) -> anyhow::Result<()> {
+        let connection_id = connection.stable_id();
+        let admitted = self.check_not_retired(&connection);
         if stream_kind == StreamKind::Blob {
+            admitted?;
             self.check_accepted(connection_id).await?;
             return blob::serve_throttled(self.settings.model_mbit * 125_000, &self.store, tx, rx)
                 .await;
         }
         let response = match timeout(PARTNER_REQUEST_TIMEOUT, rx.expect()).await? {
-            Ok(request) => self.handle_request(connection_id, request).await,
+            Ok(request) => match admitted {
+                Ok(()) => self.handle_request(connection_id, request).await,
+                Err(refusal) => Err(refusal),
+            },
             Err(error) if error.is_disconnect() => return Err(error.into()),
             Err(_) => {
                 self.contacts
@@ -82,11 +88,16 @@ impl PartnerLinkShared {
         connection_id: usize,
         request: PartnerRequest,
     ) -> Result<PartnerResponse, PartnerRequestError> {
-        if request != PartnerRequest::Standing {
+        // These come before the sites have accepted each other.
+        if !matches!(
+            request,
+            PartnerRequest::Standing | PartnerRequest::FirstSetting
+        ) {
             self.check_accepted(connection_id).await?;
         }
         match request {
             PartnerRequest::Standing => Ok(PartnerResponse::Standing(self.own_status().into())),
+            PartnerRequest::FirstSetting => self.first_setting().await,
             PartnerRequest::Controllers => {
                 let list = self.raft.membership().to_address_list(|member| {
                     let default_address =
@@ -96,6 +107,8 @@ impl PartnerLinkShared {
                 Ok(PartnerResponse::Controllers(Extensible(list)))
             }
             PartnerRequest::Merge(shipment) => self.merge_shipment(shipment).await,
+            PartnerRequest::Trails(Extensible(message)) => self.receive_trails(message).await,
+            PartnerRequest::RecordHash(seq) => self.own_record_hash(seq).await,
             PartnerRequest::HandOver(transfer) => {
                 propose(&self.raft, PartnerSiteCommand::HandOver(transfer))
                     .await
@@ -118,6 +131,7 @@ impl PartnerLinkShared {
                     .ok_or(PartnerRequestError::Unreachable)?;
                 Ok(PartnerResponse::Json(handler(query).to_string()))
             }
+            PartnerRequest::Survival(question) => self.answer_survival_question(question).await,
             PartnerRequest::Drill { fault, seconds } => self
                 .schedule_drill(fault, seconds)
                 .await
@@ -156,22 +170,7 @@ impl PartnerLinkShared {
                 "files wait for the other site's object store; run there: izar objects",
             ));
         }
-        // Every member must be able to read the records, not only this one.
-        let level = self.raft.state().read(|state| state.level());
-        let decodes = || {
-            audit::decompress_frames(&shipment.trail)
-                .and_then(|frames| audit::decode(&frames))
-                .is_ok_and(|records| records.iter().all(|record| record.what.level() <= level))
-        };
-        // Small shipments take less time than handing the other tasks to another thread.
-        let is_readable = if shipment.trail.len() < 64 << 10 {
-            decodes()
-        } else {
-            block_in_place(decodes)
-        };
-        if !is_readable {
-            return Err(CrossSiteRejection::Unreadable.into());
-        }
+        self.check_readable(&shipment.trail)?;
 
         // On a slow link, a text under the old master key can arrive after all others were resealed.
         let has_other_keys = self.master_key.accepted().count() > 1;
@@ -215,6 +214,26 @@ impl PartnerLinkShared {
         })
     }
 
+    /// Checks that every member can read these compressed records, not only this one.
+    pub(super) fn check_readable(&self, packed: &[u8]) -> Result<(), PartnerRequestError> {
+        let level = self.raft.state().read(|state| state.level());
+        let decodes = || {
+            audit::decompress_frames(packed)
+                .and_then(|frames| audit::decode(&frames))
+                .is_ok_and(|records| records.iter().all(|record| record.what.level() <= level))
+        };
+        // Small shipments take less time than handing the other tasks to another thread.
+        let is_readable = if packed.len() < 64 << 10 {
+            decodes()
+        } else {
+            block_in_place(decodes)
+        };
+        if !is_readable {
+            return Err(CrossSiteRejection::Unreadable.into());
+        }
+        Ok(())
+    }
+
     fn own_status(&self) -> PartnerControllerStatus {
         let leadership = self.raft.leadership().borrow().clone();
         let config = self.raft.config().borrow().clone();
@@ -234,7 +253,7 @@ impl PartnerLinkShared {
                 heads: partner
                     .map(|partner| partner.feeds.map(|feed| feed.head))
                     .unwrap_or_default(),
-                backlog: ReplicationBacklog::of(state, self.raft.clock().now().ms()),
+                backlog: self.backlog(state),
                 revoked: config
                     .revoked
                     .iter()

@@ -4,15 +4,17 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
+use izar_common::id::Hash;
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::raft::RaftHandle;
 use izar_consensus::raft::audit_tail::ConsecutiveAuditRecordBuffer;
 use izar_consensus::store::{AuditSegment, StoreReader};
 use izar_state::audit;
+use izar_state::base::merkle;
 
 /// How long a segment may be unreadable before it is skipped. A new member needs time to fetch old
 /// segments, but one that is lost must not stop replication for good.
-const UNREADABLE_AUDIT_SEGMENT_SKIP_TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const UNREADABLE_AUDIT_SEGMENT_SKIP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Reads this site's own records.
 #[derive(Debug, Default)]
@@ -55,6 +57,18 @@ impl PartnerShipmentAuditReader {
             .read(&(first..=*range.end()))
             .unwrap_or_default())
     }
+}
+
+/// The Merkle leaf of one of this site's own records, if it is there. Blocks on the disk.
+pub(super) fn own_record_hash(
+    disk: &StoreReader,
+    seq: u64,
+    may_skip: bool,
+) -> anyhow::Result<Option<Hash>> {
+    let (_, records) = load_segment(disk, seq, may_skip)?;
+    let frames = records.read(&(seq..=seq)).unwrap_or_default();
+    let frame = audit::frames(&frames).next().transpose()?;
+    Ok(frame.map(|frame| merkle::leaf_hash(frame.payload())))
 }
 
 /// Reads the oldest segment with records from `first` on. Returns them, and the first number.

@@ -20,6 +20,13 @@ use super::protocol::{PartnerControllerStatus, PartnerRequest};
 use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
 pub(super) const PARTNER_ACK_TIMEOUT: Duration = Duration::from_millis(PARTNER_ACK_TIMEOUT_MS);
+/// How long a turn waits for a partner that answers heartbeats. Its record may queue behind another shipment, and each
+/// shipment needs a commit at both sites, which takes seconds on a busy server.
+const SLOW_PARTNER_ACK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a turn waits without a heartbeat from the partner: as long as a silent connection lasts.
+const PARTNER_SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a waiting turn looks for a new heartbeat.
+const PARTNER_SILENCE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a starting controller looks for the partner: longer than a connection attempt.
 const PARTNER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a starting controller then waits for the changes that its site has missed.
@@ -31,6 +38,9 @@ impl PartnerSiteLink {
     /// Waits until a starting controller has what its site missed, if the partner can be reached.
     pub async fn catch_up(&self) {
         let Some(link) = &self.link else { return };
+        if link.is_partner_retired() {
+            return;
+        }
         service::set_status("catching up with the other site");
         link.wait_for_site_drill_end().await;
         let Some(status) = link.find_leader().await else {
@@ -74,6 +84,9 @@ impl PartnerSiteLink {
     }
 
     async fn confirm_row(&self, row_id: CrossSiteRowId) -> bool {
+        if self.raft.state().read(ReplicatedState::is_partner_expected) {
+            return false;
+        }
         let is_over =
             |state: &ReplicatedState| !state.is_unacknowledged(&row_id) || state.is_partner_lost();
         let _ = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
@@ -83,6 +96,7 @@ impl PartnerSiteLink {
     }
 
     /// Waits until the partner has what this controller has applied of a turn, if `replication` asks for that.
+    /// A slow partner gets more time than a silent one.
     pub async fn confirm_turn(
         &self,
         turn: TurnId,
@@ -95,8 +109,13 @@ impl PartnerSiteLink {
                 state.awaited_record(),
             )
         });
-        if !must_wait? {
-            return Ok(());
+        // If the partner is behind, applying the record has marked the turn as unacknowledged.
+        let is_marked = must_wait.is_err();
+        match must_wait {
+            Ok(false) => return Ok(()),
+            Err(rejection) if !self.can_reach_partner() => return Err(rejection),
+            // A partner that is behind gets no new strict turns, but it may still acknowledge those that have begun.
+            Ok(true) | Err(_) => {}
         }
         let is_acknowledged = |state: &ReplicatedState| {
             state
@@ -105,25 +124,55 @@ impl PartnerSiteLink {
                 && !state.is_text_unsent(turn)
         };
         let is_over = |state: &ReplicatedState| {
-            is_acknowledged(state) || state.check_partner_wait(replication) != Ok(true)
+            is_acknowledged(state) || state.check_partner_wait(replication) == Ok(false)
         };
-        let _ = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
+        tokio::select! {
+            biased;
+            _ = timeout(SLOW_PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)) => {}
+            () = self.wait_for_partner_silence() => {}
+        }
         if state.read(is_acknowledged) {
             return Ok(());
         }
 
-        // Without a quorum, the next turn tries again.
-        let _ = propose(&self.raft, PartnerSiteCommand::StopWaiting(turn)).await;
+        // The partner may have left or been declared lost during the wait.
+        let is_excused = state.read(ReplicatedState::is_only_site_in_service);
+        if !is_marked {
+            // Without a quorum, the next turn tries again.
+            let _ = propose(&self.raft, PartnerSiteCommand::StopWaiting(turn)).await;
+        }
         match replication {
-            PartnerReplicationMode::Strict => Err(CrossSiteRejection::Unacknowledged),
+            PartnerReplicationMode::Strict if !is_excused => {
+                Err(CrossSiteRejection::Unacknowledged)
+            }
             _ => Ok(()),
         }
     }
 
-    /// Asks the partner for a part of its share of a quota. Returns whether any has arrived.
+    /// Waits until the partner has answered no heartbeat for [`PARTNER_SILENCE_TIMEOUT`]. Cancellation-safe.
+    async fn wait_for_partner_silence(&self) {
+        let last_heartbeat = || self.link.as_ref()?.contacts.last_heartbeat();
+        let mut known = last_heartbeat();
+        // Polls are counted, so that a pause of this process is not taken for the partner's silence.
+        let mut silence = Duration::ZERO;
+        while silence < PARTNER_SILENCE_TIMEOUT {
+            sleep(PARTNER_SILENCE_POLL_INTERVAL).await;
+            let latest = last_heartbeat();
+            if latest > known {
+                known = latest;
+                silence = Duration::ZERO;
+            } else {
+                silence += PARTNER_SILENCE_POLL_INTERVAL;
+            }
+        }
+    }
+
+    /// Asks the partner for a part of its share of a quota, or for this site's own after an outage. Returns whether any
+    /// has arrived.
     pub async fn request_quota_transfer(&self, transfer: &QuotaTransferRequest) -> bool {
         let has_more = |state: &ReplicatedState| {
             state.granted_amount(&transfer.received.grant) > transfer.received.amount
+                || (transfer.missing == 0 && !state.is_share_lent())
         };
         let round_trip = async {
             self.link()

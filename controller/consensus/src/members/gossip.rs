@@ -67,7 +67,7 @@ async fn gossip_loop(
 ) {
     // The membership version that each controller has responded with.
     let mut confirmed_versions: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for round in 0_usize.. {
+    for round in (0..usize::MAX).cycle() {
         let membership = raft.membership();
         let is_leaderless = raft.leadership().borrow().leader.is_none();
         let mut targets: Vec<RaftPeer> = Vec::new();

@@ -267,7 +267,7 @@ impl RaftLogFile {
         let file = descriptors::retry_open(|| options.open(&new_path))?;
         let new_database = Database::builder()
             .set_cache_size(LOG_DATABASE_CACHE_BYTES)
-            .create_with_backend(redb::backends::FileBackend::new(file)?)?;
+            .create_with_backend(redb::backends::FileBackend::new(file))?;
         let new_transaction = new_database.begin_write()?;
         copy_retained_entries(
             &old_transaction,

@@ -240,7 +240,15 @@ pub fn run(
         text_store: text_writer.reader(),
     };
     let (threads, outputs) = start_threads(options, &shared, log, voters, store, text_writer);
-    start_tasks(shared, outputs, (reader, term_reader), endpoint, threads)
+    let has_partner = options.partner.is_some();
+    start_tasks(
+        shared,
+        outputs,
+        (reader, term_reader),
+        endpoint,
+        threads,
+        has_partner,
+    )
 }
 
 fn start_threads(
@@ -382,6 +390,7 @@ fn start_tasks(
     (reader, term_reader): (StoreReader, log::LogTermReader),
     endpoint: &Arc<QuicEndpoint>,
     threads: Vec<JoinHandle<()>>,
+    has_partner: bool,
 ) -> (RaftHandle, RaftServer) {
     let RaftShared {
         own_id,
@@ -459,6 +468,7 @@ fn start_tasks(
         flushed_index: durable,
     };
     let raft = RaftHandle {
+        has_partner,
         state_digests,
         proposals,
         read_requests,

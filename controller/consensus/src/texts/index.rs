@@ -104,7 +104,7 @@ impl TextLocationIndex {
 
     /// An empty index that leaves no file behind.
     pub fn temporary(texts_dir: &Path) -> anyhow::Result<Self> {
-        let file = redb::backends::FileBackend::new(tempfile::tempfile_in(texts_dir)?)?;
+        let file = redb::backends::FileBackend::new(tempfile::tempfile_in(texts_dir)?);
         Self::new(builder().create_with_backend(file)?)
     }
 
@@ -178,7 +178,7 @@ impl TextLocationIndex {
     ) -> anyhow::Result<Vec<(SealedTextId, TextLocation)>> {
         let from = after.as_ref().map(|id| Bound::Excluded(&id.0));
         let range = (from.unwrap_or(Bound::Unbounded), Bound::Unbounded);
-        let rows = self.committed_table.range::<&[u8; 17]>(range)?.map(|row| {
+        let rows = self.committed_table.range(range)?.map(|row| {
             let (id, stored) = row?;
             let id = SealedTextId(*id.value());
             let entry = match self.uncommitted.get(&id) {

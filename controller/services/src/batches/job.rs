@@ -147,6 +147,8 @@ impl RunningBatch {
             self.max_concurrent_lines(),
         )
         .await;
+        // A site that leaves finishes its lines and begins no more, so none is paid for at both sites.
+        self.service.site_gate.wait_until_open().await;
         Ok(BatchLinePermits {
             _key: key_permit,
             _guarded: guard_permits,

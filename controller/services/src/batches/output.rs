@@ -96,6 +96,7 @@ async fn write_file(
         name: format!("{BATCH_ID_PREFIX}{}_{name}.jsonl", batch_item.id),
         purpose: BATCH_OUTPUT_FILE_PURPOSE.to_owned(),
         lifetime_s: batch.spec.output_lifetime_s,
+        is_restored: false,
     };
     let mut writer = BufferedItemWriter::begin(&service.items, file, &label, bytes).await?;
     for &(item, index, lines) in &parts {

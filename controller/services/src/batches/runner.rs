@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_cluster::sites::gate::SiteAdmissionGate;
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
 use izar_inference::error::{Error, catch_panic};
@@ -47,7 +48,12 @@ pub async fn run(batches: Arc<BatchService>) {
     loop {
         let is_leader = batches.raft.leadership().borrow().is_leader;
         batches.raft.state().read(|state: &ReplicatedState| {
-            let current = (is_leader, state.items_version(), state.is_partner_lost());
+            let current = (
+                is_leader,
+                state.items_version(),
+                state.is_partner_lost(),
+                state.site_admission(),
+            );
             if last_seen.replace(current) == Some(current) {
                 return;
             }
@@ -132,6 +138,8 @@ async fn attempt(
             Err(error) => return Err(error),
         }
     }
+    batches.site_gate.wait_until_open().await;
+    let _finishing = batches.site_gate.track_work();
     output::finish_batch(&batch).await
 }
 
@@ -199,7 +207,7 @@ async fn answer_all(
     let (sender, output_lines) = mpsc::channel(1);
     tokio::try_join!(
         run_lines(batch, has_result, sender),
-        save_results(output_lines, result_writer)
+        save_results(output_lines, result_writer, &batch.service.site_gate)
     )?;
     Ok(None)
 }
@@ -270,8 +278,10 @@ async fn start_lines(
 async fn save_results(
     mut output_lines: mpsc::Receiver<Result<BatchOutputLine, Error>>,
     result_writer: &mut BatchResultWriter<'_>,
+    gate: &SiteAdmissionGate,
 ) -> Result<(), Error> {
     while let Some(first) = output_lines.recv().await {
+        let _unsaved = gate.track_work();
         let save_deadline = Instant::now() + result_writer.save_interval();
         result_writer.push(first?).await?;
         while let Ok(Some(output_line)) = timeout_at(save_deadline, output_lines.recv()).await {

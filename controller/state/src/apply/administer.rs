@@ -15,6 +15,7 @@ use crate::audit::acts::{AdminCallActorAndRequest, AdminCallAuditRecord};
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, audit_text};
 use crate::command::{AdminCallEffect, Command};
+use crate::sites::PartnerSiteCommand;
 use crate::turns::ControllerIncarnation;
 use crate::{AuditEvent, ReplicatedState};
 
@@ -139,6 +140,9 @@ impl ReplicatedState {
             Command::Erase { project, turn } => self.describe_erasable(project, *turn),
             Command::Erasures(command) => self.describe_erasure_command(command),
             Command::ImportExchanges(exchanges) => self.describe_import(exchanges),
+            Command::Sites(PartnerSiteCommand::AcceptLack { lack, .. }) => {
+                json!({"lack": lack, "accepted": self.is_lack_accepted(lack)})
+            }
             Command::Sites(_) => self.describe_partner(),
             // The others change nothing that can be shown, or only controllers propose them.
             Command::SetPlan { .. }

@@ -66,6 +66,7 @@ impl ReplicatedState {
             unserved_deployments: _,
             reverted_deployments: _,
             is_catching_up: _,
+            admission: _,
             rolling_deployments: _,
             applied: _,
             life_number: _,

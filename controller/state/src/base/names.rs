@@ -71,6 +71,10 @@ pub enum CrossSiteRowId {
     Part(ProjectId, ItemId, u16),
     Sheet(MonthlyUsageId),
     DroppedDays,
+    Leave(SiteId),
+    /// The revoked certificates of a site's nodes.
+    Revocations(SiteId),
+    ShareFact(QuotaShareFact),
 }
 
 /// Identifies a setting that both sites share. Settings sort after those that they refer to.
@@ -96,6 +100,8 @@ pub enum SettingId {
     Route(DeploymentId),
     #[serde(rename = "display_name")]
     DisplayName(DisplayNameOwner),
+    #[serde(rename = "accepted_lack")]
+    AcceptedLack(String),
 }
 
 /// What can have a display name.
@@ -158,7 +164,7 @@ pub struct QuotaTransferId {
 pub struct QuotaTransferRequest {
     /// What the site has received so far.
     pub received: CrossSiteQuotaTransfer,
-    /// The smallest amount that would help.
+    /// The smallest amount that would help; 0 if the site is back from an outage, and asks for its own share.
     pub missing: u64,
 }
 
@@ -175,6 +181,21 @@ pub struct CrossSiteQuotaTransfer {
     pub grant: QuotaTransferId,
     pub amount: u64,
     pub day_began_ms: u64,
+}
+
+/// A step in the handing on of a site's share of all quotas. An outage is named by its site and its beginning.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum QuotaShareFact {
+    /// A life has taken over its site's share, with all that earlier lives have spent of it.
+    Holds {
+        life: SiteLife,
+        site: SiteId,
+        partner: SiteId,
+    },
+    /// Each site has half of the days that begin during this outage. Without this fact, the survivor has all.
+    DaysDivided(SiteId, u64),
+    /// The survivor of this outage takes no more from the other's share.
+    GivenBack(SiteId, u64),
 }
 
 /// Identifies a context.
@@ -290,6 +311,7 @@ impl SettingId {
             Self::Guard(_) | Self::Provider(..) | Self::Route(_) | Self::DisplayName(_) => {
                 level::FEATURE_LEVEL_3
             }
+            Self::AcceptedLack(_) => level::FEATURE_LEVEL_5,
         }
     }
 }

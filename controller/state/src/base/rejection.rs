@@ -171,6 +171,12 @@ pub enum CrossSiteRejection {
     CatchingUp,
     #[error("strict replication is required, and the other site is not acknowledging records")]
     Unacknowledged,
+    #[error("this site cannot leave now, because one of the sites is leaving, returning or absent")]
+    CannotLeave,
+    #[error(
+        "site {0} is retired and cannot return; destroy its disks. A new site needs another name"
+    )]
+    Retired(SiteId),
 }
 
 /// The quota that a request would exceed.
@@ -191,7 +197,7 @@ pub enum QuotaExceeded {
     #[error("{account} is at its limit of {limit} concurrent requests")]
     Concurrent { account: QuotaAccountId, limit: u64 },
     /// This site has used its share of a daily quota, which the two sites divide between them.
-    #[error("{} has used this site's share of today's quota, and the other site has handed over no more; try the other site", .0.received.grant.account)]
+    #[error("{} has no share of today's quota left at this site, and the other site has handed over no more; try the other site. If that is off, an operator can free its share with izar sites declare-lost", .0.received.grant.account)]
     Share(Box<QuotaTransferRequest>),
 }
 

@@ -12,6 +12,7 @@ use izar_common::wire::checksum;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::names::SiteLife;
 use crate::AuditEvent;
 
 /// Largest record that is accepted when a segment is read. The opening of a turn has about 700 bytes; an act holds two
@@ -278,6 +279,32 @@ pub fn flattened_frames(bytes: &[u8]) -> impl Iterator<Item = Result<AuditRecord
         next = frame.as_ref().ok().map(AuditRecordFrame::end);
         Some(frame)
     })
+}
+
+/// Visits every record, with the life that wrote it if it is in an envelope. `bytes` must not begin within one.
+pub fn for_each_record<E: From<Error>>(
+    bytes: &[u8],
+    mut visit: impl FnMut(Option<SiteLife>, AuditRecordFrame<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    for frame in frames(bytes) {
+        let frame = frame?;
+        if frame.is_envelope()
+            && let AuditEvent::Envelope {
+                life,
+                frames: copies,
+            } = frame.record()?.what
+        {
+            let start = frame.end() - copies.len();
+            for copy in frames(&copies) {
+                let copy = copy?;
+                let offset = start + copy.offset;
+                visit(Some(life), AuditRecordFrame { offset, ..copy })?;
+            }
+        } else {
+            visit(None, frame)?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads all records of a segment.

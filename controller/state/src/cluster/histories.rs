@@ -5,10 +5,11 @@
 //! its backups. A site that finds a number which it has not assigned was rolled back or cloned, and continues under a
 //! new id. No clock is involved.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use izar_common::wire::{Extensible, WireMessage};
+use izar_common::id::Hash;
+use izar_common::wire::{Extensible, WireMessage, level};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -53,6 +54,8 @@ pub enum BackupLineageCommand {
     BeginBackup { new_id: BackupLineageId, seen: u64 },
     /// The destination of the latest backup holds this many backups of other histories.
     NoteForeign(u64),
+    /// The latest backup with weights holds those of these encrypted revisions.
+    NoteWeights(BTreeSet<Hash>),
 }
 
 /// The partner's lives besides the accepted one.
@@ -71,6 +74,7 @@ pub(crate) struct SiteLineageState {
     own_history: Option<SiteBackupLineage>,
     foreign_backups: Option<u64>,
     other_lives: Option<OtherPartnerLives>,
+    backed_up_weights: Option<BTreeSet<Hash>>,
 }
 
 /// One row for each field of [`SiteLineageState`].
@@ -79,6 +83,25 @@ pub(crate) enum SiteLineageRow {
     Own(Extensible<SiteBackupLineage>),
     ForeignBackups(u64),
     OtherLives(Extensible<OtherPartnerLives>),
+    BackedUpWeights(BTreeSet<Hash>),
+}
+
+impl BackupLineageCommand {
+    /// The feature level that the command needs.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::BeginBackup { .. } | Self::NoteForeign(_) => level::FEATURE_LEVEL_3,
+            Self::NoteWeights(_) => level::FEATURE_LEVEL_5,
+        }
+    }
+
+    /// The size of its list, in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        match self {
+            Self::NoteWeights(revisions) => revisions.len() * 72,
+            _ => 0,
+        }
+    }
 }
 
 impl SiteBackupLineage {
@@ -127,6 +150,16 @@ impl ReplicatedState {
         self.cluster.histories.foreign_backups.unwrap_or(0)
     }
 
+    /// The encrypted models whose weights the latest backup with weights lacks. Importing one again makes another
+    /// revision, and its original files are usually deleted.
+    pub fn encrypted_models_without_backup(&self) -> impl Iterator<Item = &Hash> {
+        let backed_up = self.cluster.histories.backed_up_weights.as_ref();
+        self.manifests()
+            .filter(|(_, manifest)| manifest.encryption.is_some())
+            .map(|(revision, _)| revision)
+            .filter(move |revision| backed_up.is_none_or(|held| !held.contains(*revision)))
+    }
+
     pub(crate) fn apply_history_command(
         &mut self,
         journal: &mut ApplyJournal,
@@ -139,6 +172,10 @@ impl ReplicatedState {
             BackupLineageCommand::NoteForeign(count) => {
                 self.cluster.histories.foreign_backups = Some(count);
                 journal.save(&SiteLineageRow::ForeignBackups(count));
+            }
+            BackupLineageCommand::NoteWeights(ref revisions) => {
+                self.cluster.histories.backed_up_weights = Some(revisions.clone());
+                journal.save(&SiteLineageRow::BackedUpWeights(revisions.clone()));
             }
         }
     }
@@ -205,6 +242,7 @@ impl ReplicatedRow for SiteLineageRow {
             Self::Own(_) => [0_u8],
             Self::ForeignBackups(_) => [1],
             Self::OtherLives(_) => [2],
+            Self::BackedUpWeights(_) => [3],
         }
     }
 
@@ -218,6 +256,10 @@ impl ReplicatedRow for SiteLineageRow {
                 .clone()
                 .map(Extensible)
                 .map(Self::OtherLives),
+            histories
+                .backed_up_weights
+                .clone()
+                .map(Self::BackedUpWeights),
         ];
         rows.iter().flatten().for_each(visit);
     }
@@ -228,6 +270,7 @@ impl ReplicatedRow for SiteLineageRow {
             Self::Own(Extensible(history)) => histories.own_history = Some(history),
             Self::ForeignBackups(count) => histories.foreign_backups = Some(count),
             Self::OtherLives(Extensible(lives)) => histories.other_lives = Some(lives),
+            Self::BackedUpWeights(revisions) => histories.backed_up_weights = Some(revisions),
         }
         Ok(())
     }

@@ -105,6 +105,7 @@ impl ReplicatedState {
                 }
             }
             self.head.level = level;
+            self.share_revocations(journal);
             self.audit(journal, AuditEvent::LevelRaised { level });
         }
     }

@@ -85,7 +85,9 @@ impl Command {
             }
             Command::SetAlias { alias, .. } => with_setting(SettingId::Alias(alias.clone())),
             // These share their settings themselves.
-            Command::SetRoute { .. } | Command::SetDisplayName { .. } => NO_COMMAND_SIDE_EFFECTS,
+            Command::SetRoute { .. }
+            | Command::SetDisplayName { .. }
+            | Command::RevokeCertificates(..) => NO_COMMAND_SIDE_EFFECTS,
             Command::ResealSecrets(_) => with_texts(SealedTextsInCommand::Keys),
 
             Command::AppendTurn { .. } | Command::Submit { .. } | Command::SubmitForUser { .. } => {
@@ -115,7 +117,6 @@ impl Command {
             | Command::OrderRepair { .. }
             | Command::EndRepair { .. }
             | Command::ReportProgram { .. }
-            | Command::RevokeCertificates(..)
             | Command::CountRequest(..)
             | Command::Erase { .. }
             | Command::Expire
@@ -150,6 +151,7 @@ fn of_audit(command: &audit::AuditCommand) -> CommandSideEffects<'_> {
         | audit::AuditCommand::Calls { .. }
         | audit::AuditCommand::DescribedCalls { .. }
         | audit::AuditCommand::NoteEstimate(_)
+        | audit::AuditCommand::NoteTruncation(_)
         | audit::AuditCommand::Refusals(..)
         | audit::AuditCommand::Forwarded(..)
         | audit::AuditCommand::NoteModelKey { .. } => NO_COMMAND_SIDE_EFFECTS,
@@ -202,7 +204,9 @@ fn of_sites(command: &sites::PartnerSiteCommand) -> CommandSideEffects<'_> {
         }
         sites::PartnerSiteCommand::Pair { .. }
         | sites::PartnerSiteCommand::Meet { .. }
+        | sites::PartnerSiteCommand::Join(..)
         | sites::PartnerSiteCommand::Acknowledge(..)
+        | sites::PartnerSiteCommand::Trails(..)
         | sites::PartnerSiteCommand::Resend(..)
         | sites::PartnerSiteCommand::Repair(..)
         | sites::PartnerSiteCommand::HandOver(..)
@@ -210,7 +214,14 @@ fn of_sites(command: &sites::PartnerSiteCommand) -> CommandSideEffects<'_> {
         | sites::PartnerSiteCommand::DeclareLost(..)
         | sites::PartnerSiteCommand::Drill(..)
         | sites::PartnerSiteCommand::Level(..)
+        // It shares its setting itself.
+        | sites::PartnerSiteCommand::AcceptLack { .. }
+        | sites::PartnerSiteCommand::AwaitLacks { .. }
         | sites::PartnerSiteCommand::NoteRival(..)
+        | sites::PartnerSiteCommand::Leave(..)
+        | sites::PartnerSiteCommand::Retire(..)
+        | sites::PartnerSiteCommand::NoteRetired
+        | sites::PartnerSiteCommand::NoteComplete(..)
         | sites::PartnerSiteCommand::TakeBack(..) => NO_COMMAND_SIDE_EFFECTS,
     }
 }

@@ -22,6 +22,13 @@ pub struct RegisteredModel {
     pub registered: Hlc,
 }
 
+impl RegisteredModel {
+    /// Names the revision for operators, as `MODEL@REVISION` with the digits that `izar models list` shows.
+    pub fn short_name(&self) -> String {
+        format!("{}@{:.12}", self.manifest.name, self.revision.to_string())
+    }
+}
+
 impl WireMessage for RegisteredModel {
     const MESSAGE_TYPE: u16 = rows::FIRST_ROW_WIRE_TYPE + 4;
     const MAX_PAYLOAD_BYTES: usize = rows::MAX_ROW_BYTES;

@@ -81,7 +81,8 @@ impl ReplicatedState {
         erasure.map_or(0, |erasure| erasure.at_ms + 1)
     }
 
-    pub(crate) fn item_erasure(
+    /// The erasure that names an item, or that covers it by its time.
+    pub fn item_erasure(
         &self,
         tenant: &TenantId,
         project: &ProjectId,

@@ -6,6 +6,7 @@ use izar_tables::{EncodedTableKey, SecondaryIndexKind, TableEntry};
 use super::index::item_id;
 use super::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use crate::ReplicatedState;
+use crate::partner::leaves::SiteAdmission;
 
 /// How many hidden items one read of a backlog skips. Work behind more of them waits until they are dropped.
 const MAX_SKIPPED_HIDDEN_ITEMS: usize = 100;
@@ -46,6 +47,10 @@ impl ReplicatedState {
         tenant: &TenantId,
         limit: usize,
     ) -> Vec<ProjectItem> {
+        // This work is interrupted before a hand-over, so that all it has stored is sent.
+        if self.site_admission() == SiteAdmission::Closed {
+            return Vec::new();
+        }
         let tenant_prefix = backlog_prefix(category).name(tenant.as_str());
         let sites = self.distinct_field_values(
             &tenant_prefix,
@@ -75,6 +80,12 @@ impl ReplicatedState {
 
     /// Whether this site does the work that was submitted at `site`.
     pub(super) fn does_work_of(&self, site: &SiteId) -> bool {
+        if matches!(
+            self.site_admission(),
+            SiteAdmission::Away | SiteAdmission::Retired
+        ) {
+            return false;
+        }
         self.partner().is_none_or(|partner| partner.site != *site) || self.is_partner_lost()
     }
 

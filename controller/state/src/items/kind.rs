@@ -56,6 +56,8 @@ pub enum ItemKind {
     },
     /// Takes a document out of all searches, or puts it back. Owner: its original. The newest one counts.
     Withdrawal { is_withdrawn: bool },
+    /// Says that a file has been in a knowledge base (`knowledge_bases/membership`). Owner: that file.
+    KnowledgeBaseMark,
 }
 
 /// What an adapter was trained on, for auditors.
@@ -93,6 +95,7 @@ pub enum ItemKindDiscriminant {
     Replacement,
     Settings,
     Withdrawal,
+    KnowledgeBaseMark,
 }
 
 impl ItemKind {
@@ -118,6 +121,7 @@ impl ItemKind {
             Self::Replacement => ItemKindDiscriminant::Replacement,
             Self::Settings { .. } => ItemKindDiscriminant::Settings,
             Self::Withdrawal { .. } => ItemKindDiscriminant::Withdrawal,
+            Self::KnowledgeBaseMark => ItemKindDiscriminant::KnowledgeBaseMark,
         }
     }
 }

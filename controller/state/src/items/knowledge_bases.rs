@@ -4,6 +4,7 @@
 //! newest one that has passages is the *current* document.
 
 mod changes;
+mod membership;
 mod versions;
 
 use izar_common::id::{ItemId, ProjectId};
@@ -13,6 +14,7 @@ use super::index::{self, item_id, item_key, last_id, pack, unpack};
 use super::{ItemKind, ItemKindDiscriminant, PaginationWindow, ProjectItem};
 use crate::ReplicatedState;
 pub use changes::{KnowledgeBaseChange, KnowledgeBaseChangeCursor};
+pub use membership::KnowledgeBaseMembership;
 
 /// How far the indexing of a document is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

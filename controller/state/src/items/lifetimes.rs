@@ -80,6 +80,18 @@ impl ReplicatedState {
         None
     }
 
+    /// What was left of a lifetime when a restored file arrived. Its id has the time of the first upload.
+    pub fn remaining_lifetime_ms(&self, file: &ProjectItem, lifetime_ms: u64) -> u64 {
+        let created_ms = file.id.0.ms();
+        let date = self.site_date.date.as_ref();
+        let created_ms = date.map_or(created_ms, |date| date.to_date_ms(created_ms));
+        let age_ms = self
+            .arrival_ms(file)
+            .unwrap_or(0)
+            .saturating_sub(created_ms);
+        lifetime_ms.saturating_sub(age_ms)
+    }
+
     /// The end of a lifetime that has just become known.
     pub(super) fn initial_expiry(
         &self,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use izar_common::id::TenantId;
 
+use super::{MAX_ITEM_PART_BYTES, ProjectItem};
 use crate::ReplicatedState;
 use crate::base::rejection::CommandRejection;
 
@@ -43,7 +44,7 @@ impl ReplicatedState {
     }
 
     /// Checks that a tenant may store more.
-    pub(crate) fn check_storage(&self, tenant: &TenantId) -> Result<(), CommandRejection> {
+    pub fn check_storage(&self, tenant: &TenantId) -> Result<(), CommandRejection> {
         let mib = self
             .config
             .tenants
@@ -55,6 +56,13 @@ impl ReplicatedState {
             return Err(CommandRejection::StorageFull { mib });
         }
         Ok(())
+    }
+
+    /// About what the parts of an item that are not stored yet will count against its tenant's limit.
+    pub fn uncharged_bytes(&self, item: &ProjectItem) -> u64 {
+        let missing_parts = usize::from(item.parts) - self.parts_of(&item.project, item.id).count();
+        let content_bytes = item.bytes.min((missing_parts * MAX_ITEM_PART_BYTES) as u64);
+        content_bytes + missing_parts as u64 * STORAGE_CHARGE_PER_ROW_BYTES.unsigned_abs()
     }
 
     fn charged_bytes(&self, tenant: &TenantId) -> u64 {

@@ -8,7 +8,7 @@ use crate::erasures::sweeps::{ProjectWipePass, WipeRoundDataKind};
 
 impl ReplicatedState {
     /// Whether a stored item waits for its removal.
-    pub(crate) fn is_hidden(&self, item: &ProjectItem) -> bool {
+    pub fn is_hidden(&self, item: &ProjectItem) -> bool {
         self.is_erasing(&item.project)
             && (self.is_wiped_item(item) || self.covers_item_or_owner(item))
     }

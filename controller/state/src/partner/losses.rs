@@ -1,14 +1,14 @@
 //! An operator's declaration that the partner is switched off. Two sites cannot find that out themselves.
 //!
-//! The survivor stops waiting for acknowledgements, and has the whole quota on days that begin during the
-//! loss. The loss ends when the partner has caught up.
+//! The survivor stops waiting for acknowledgements, and may spend the other's share of the quotas (`share_facts`). The
+//! loss ends when the partner has caught up.
 
 use std::collections::BTreeMap;
 
 use izar_common::id::SiteId;
-use izar_common::wire::WireMessage;
+use izar_common::wire::{WireMessage, level};
 
-use super::bugs::PlantedSiteBug;
+use super::standing::RecoveryPoint;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::CrossSiteRowId;
 pub use crate::base::names::DeclaredSiteOutage;
@@ -22,16 +22,6 @@ pub(crate) struct DeclaredSiteOutageTable(BTreeMap<(SiteId, u64), DeclaredSiteOu
 impl DeclaredSiteOutageTable {
     pub fn get(&self, site: &SiteId, from_ms: u64) -> Option<&DeclaredSiteOutage> {
         self.0.get(&(site.clone(), from_ms))
-    }
-
-    pub(crate) fn was_lost(&self, site: &SiteId, at_ms: u64) -> bool {
-        self.0.values().any(|loss| {
-            let had_begun =
-                loss.from_ms < at_ms || PlantedSiteBug::LostShareTakenAtOnce.is_planted();
-            loss.site == *site
-                && had_begun
-                && loss.until_ms.is_none_or(|until_ms| at_ms <= until_ms)
-        })
     }
 }
 
@@ -49,6 +39,32 @@ impl ReplicatedState {
 
     pub fn is_partner_lost(&self) -> bool {
         self.ongoing_partner_loss().is_some()
+    }
+
+    /// Whether a site leaves all of a day's quotas to the other one, because the day began during an outage of the kind
+    /// that sites below feature level 5 declare.
+    pub(crate) fn forfeits_day(&self, site: &SiteId, day_began_ms: u64) -> bool {
+        self.losses().any(|loss| {
+            loss.site == *site
+                && loss.from_ms < day_began_ms
+                && loss
+                    .until_ms
+                    .is_none_or(|until_ms| day_began_ms <= until_ms)
+                && !self.share_facts.divides_days_of(loss)
+        })
+    }
+
+    /// When an outage begins that is declared now. It must be the latest, whatever the clocks show.
+    pub(crate) fn next_outage_start(&self, now_ms: u64) -> u64 {
+        if self.level() < level::FEATURE_LEVEL_5 {
+            return now_ms;
+        }
+        let ongoing = self.losses().filter(|loss| loss.until_ms.is_none());
+        let mut from_ms = ongoing.fold(now_ms, |ms, loss| ms.max(loss.from_ms + 1));
+        while self.losses().any(|loss| loss.from_ms == from_ms) {
+            from_ms += 1;
+        }
+        from_ms
     }
 
     pub(crate) fn end_partner_loss(&mut self, journal: &mut ApplyJournal) {
@@ -74,17 +90,29 @@ impl ReplicatedState {
         {
             journal.save(loss);
             self.losses.0.insert(id, loss.clone());
+            self.note_outage_for_shares(journal, loss);
             // A restored site learns of its own declaration this way, and must end it as usual.
             if self.is_partner_lost()
                 && let Some(partner) = &mut self.partner
             {
                 partner.is_behind = true;
             }
-            self.audit(journal, AuditEvent::SiteLoss { loss: loss.clone() });
+            self.audit_loss(journal, loss);
         }
     }
 
-    fn ongoing_partner_loss(&self) -> Option<&DeclaredSiteOutage> {
+    /// Records an outage, with the recovery point if it is the partner's and goes on.
+    pub(crate) fn audit_loss(&mut self, journal: &mut ApplyJournal, loss: &DeclaredSiteOutage) {
+        let is_ongoing = self.ongoing_partner_loss() == Some(loss);
+        let event = AuditEvent::SiteLoss {
+            loss: loss.clone(),
+            recovery_point: Some(self.recovery_point())
+                .filter(|point| is_ongoing && *point != RecoveryPoint::default()),
+        };
+        self.audit(journal, event);
+    }
+
+    pub fn ongoing_partner_loss(&self) -> Option<&DeclaredSiteOutage> {
         self.losses()
             .find(|loss| loss.site != *self.site() && loss.until_ms.is_none())
     }

@@ -11,6 +11,7 @@ use crate::ReplicatedState;
 use crate::base::names::CalendarDay;
 use crate::calendar::{self, ZonedDayCache};
 use crate::partner::PartnerReplicationFeed;
+use crate::partner::standing::PartnerStanding;
 
 /// A partner that has acknowledged nothing for this long is unlikely to have sent its own usage.
 const PARTNER_SILENCE_THRESHOLD_MS: u64 = 60_000;
@@ -97,7 +98,12 @@ pub(super) fn overlapping(
     for (from_ms, until_ms) in &state.ledger.gaps.restores {
         add(UsageGapReason::Restored, Some(*from_ms), *until_ms);
     }
-    if let Some(partner) = state.partner() {
+    // A site that is away has sent all its usage.
+    let is_away = state.partner_standing() == Some(PartnerStanding::Away);
+    if let Some(partner) = state
+        .partner()
+        .filter(|partner| !is_away || partner.is_catching_up)
+    {
         let loss = state
             .losses()
             .find(|loss| loss.site == partner.site && loss.until_ms.is_none());

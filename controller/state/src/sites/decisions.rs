@@ -5,10 +5,12 @@
 //! or deleting a key and retiring a secret are final. Tombstones are never dropped: they are small and
 //! only operators create them, and so no backup is too old and no clock too wrong.
 
+mod accepted_lacks;
 mod deployments;
 mod display_names;
 mod fields;
 mod secrets;
+mod yielding;
 
 use std::collections::BTreeMap;
 
@@ -34,6 +36,7 @@ use crate::deployments::options::ServingOptions;
 use crate::deployments::routes::ModelRoute;
 use crate::deployments::{Deployment, DeploymentAlias};
 use crate::partner::bugs::PlantedSiteBug;
+use crate::partner::joining::JoiningMark;
 use fields::{FieldVersionMap, SettingFieldWriteStamp};
 
 /// A decision: a setting and the versions of its fields.
@@ -76,6 +79,7 @@ enum SiteSyncedSettingValue {
         is_removed: bool,
     },
     OptionFields(DeploymentId, Extensible<ServingOptions>),
+    AcceptedLack(String, bool),
 }
 
 /// What the decision about a model says.
@@ -162,6 +166,9 @@ impl VersionedSetting {
             SiteSyncedSettingValue::DisplayName(of, _) => {
                 SiteSyncedSettingValue::DisplayName(of.clone(), None)
             }
+            SiteSyncedSettingValue::AcceptedLack(lack, _) => {
+                SiteSyncedSettingValue::AcceptedLack(lack.clone(), false)
+            }
         };
         Self {
             setting,
@@ -195,6 +202,7 @@ impl VersionedSetting {
             }
             SiteSyncedSettingValue::Route(id, _) => SettingId::Route(id.clone()),
             SiteSyncedSettingValue::DisplayName(of, _) => SettingId::DisplayName(of.clone()),
+            SiteSyncedSettingValue::AcceptedLack(lack, _) => SettingId::AcceptedLack(lack.clone()),
         }
     }
 
@@ -215,6 +223,7 @@ impl VersionedSetting {
                 | SiteSyncedSettingValue::Provider(_, _, None)
                 | SiteSyncedSettingValue::Route(_, None)
                 | SiteSyncedSettingValue::DisplayName(_, None)
+                | SiteSyncedSettingValue::AcceptedLack(_, false)
         )
     }
 
@@ -375,10 +384,13 @@ impl ReplicatedState {
     }
 
     /// Whether either site has ever created a key. A deleted one leaves a tombstone.
-    fn has_had_keys(&self) -> bool {
+    pub(super) fn has_had_keys(&self) -> bool {
+        !self.config.keys.is_empty() || self.has_key_decision()
+    }
+
+    pub(super) fn has_key_decision(&self) -> bool {
         let mut subjects = self.sites.decisions.keys();
-        !self.config.keys.is_empty()
-            || subjects.any(|setting_id| matches!(setting_id, SettingId::Key(_)))
+        subjects.any(|setting_id| matches!(setting_id, SettingId::Key(_)))
     }
 
     /// Gives a version to what a successful command has changed, and sends it to the partner.
@@ -407,6 +419,9 @@ impl ReplicatedState {
         };
         self.head.version = time;
 
+        if !self.sites.decisions.contains_key(&setting_id) {
+            self.note_new_setting(journal, &setting_id);
+        }
         let old = self.sites.decisions.get(&setting_id);
         let mut decision = old
             .cloned()
@@ -436,6 +451,12 @@ impl ReplicatedState {
             self.head.version = self.head.version.max(theirs.latest_version());
         }
         let setting_id = theirs.subject();
+        if self
+            .joining
+            .remove(journal, &JoiningMark::Withheld(setting_id.clone()))
+        {
+            return self.replace_decision(journal, theirs.clone());
+        }
         let old = self.sites.decisions.get(&setting_id);
         let mut merged = old.unwrap_or(theirs).clone();
         let conflicts = merged.merge(theirs);
@@ -496,6 +517,9 @@ impl ReplicatedState {
                 of.clone(),
                 self.display_name(of).map(str::to_owned),
             ),
+            SettingId::AcceptedLack(lack) => {
+                SiteSyncedSettingValue::AcceptedLack(lack.clone(), self.is_lack_accepted(lack))
+            }
             SettingId::Guard(id) => SiteSyncedSettingValue::Guard(
                 id.clone(),
                 config.guard_of(id).cloned().map(Extensible),
@@ -538,7 +562,12 @@ impl ReplicatedState {
     fn apply_decision(&mut self, journal: &mut ApplyJournal, decision: VersionedSetting) {
         journal.save(&decision);
         let setting = decision.setting.clone();
-        let old = self.sites.decisions.insert(decision.subject(), decision);
+        let subject = decision.subject();
+        let deployed = decision.deployed_revisions();
+        let old = self.sites.decisions.insert(subject.clone(), decision);
+        if let (SettingId::Deployment(id), Some(old)) = (&subject, &old) {
+            self.note_revision_change(journal, id, old.deployed_revisions(), &deployed);
+        }
         let old_and_new = || old.iter().map(|old| &old.setting).chain([&setting]);
         let revisions: Vec<_> = old_and_new()
             .flat_map(SiteSyncedSettingValue::revisions)
@@ -587,7 +616,9 @@ impl ReplicatedState {
                 self.reconcile_model(journal, model.revision)
             }
             // The decision is its only row.
-            SiteSyncedSettingValue::Carried(..) | SiteSyncedSettingValue::DisplayName(..) => {}
+            SiteSyncedSettingValue::Carried(..)
+            | SiteSyncedSettingValue::DisplayName(..)
+            | SiteSyncedSettingValue::AcceptedLack(..) => {}
             SiteSyncedSettingValue::Safeguards(safeguards) => {
                 self.config.store_safeguards(journal, safeguards)
             }

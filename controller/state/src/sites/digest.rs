@@ -32,7 +32,7 @@ pub struct AntiEntropyExpiryCutoff {
 pub struct AntiEntropyDigest(BTreeMap<AntiEntropyBucket, Option<u64>>);
 
 impl CrossSiteRowId {
-    /// Nonces have no bucket: they expire before a repair could help.
+    /// Nonces have no bucket: they expire before a repair could help. Nor have rows that an older partner is not sent.
     pub(super) fn bucket(&self) -> Option<AntiEntropyBucket> {
         Some(match self {
             CrossSiteRowId::Decision(_) | CrossSiteRowId::Loss(..) => {
@@ -47,7 +47,12 @@ impl CrossSiteRowId {
             }
             CrossSiteRowId::Part(_, item, _) => CrossSiteRowCategory::Items.bucket(item.0.seed()),
             CrossSiteRowId::Sheet(name) => name.bucket(),
-            CrossSiteRowId::Nonce(_) | CrossSiteRowId::Text(..) | CrossSiteRowId::DroppedDays => {
+            CrossSiteRowId::Nonce(_)
+            | CrossSiteRowId::Text(..)
+            | CrossSiteRowId::DroppedDays
+            | CrossSiteRowId::ShareFact(_)
+            | CrossSiteRowId::Leave(_)
+            | CrossSiteRowId::Revocations(_) => {
                 return None;
             }
         })

@@ -22,6 +22,7 @@ use crate::base::names::{QualifiedConversationId, SenderReceiverSiteLives};
 use crate::base::rejection::CrossSiteRejection;
 use crate::conversations::head_branch_first;
 use crate::partner::bugs::PlantedSiteBug;
+use crate::partner::joining::JoiningMark;
 use crate::partner::{PartnerFeedProgress, PartnerReplicationFeed};
 use crate::{AuditEvent, ReplicatedState};
 
@@ -67,9 +68,13 @@ pub struct CrossSiteRowBatchAck {
 impl CrossSiteRowId {
     pub(super) fn feed(&self) -> PartnerReplicationFeed {
         match self {
-            Self::Decision(_) | Self::Erasure(..) | Self::Rights(_) | Self::Loss(..) => {
-                PartnerReplicationFeed::Decisions
-            }
+            Self::Decision(_)
+            | Self::Erasure(..)
+            | Self::Rights(_)
+            | Self::Loss(..)
+            | Self::ShareFact(_)
+            | Self::Leave(_)
+            | Self::Revocations(_) => PartnerReplicationFeed::Decisions,
             Self::Tally(..)
             | Self::Nonce(_)
             | Self::Exchange(..)
@@ -365,6 +370,7 @@ impl ReplicatedState {
         ack: &CrossSiteRowBatchAck,
     ) -> Result<(), CrossSiteRejection> {
         let audit_seq = self.audit_seq();
+        let stays_away = self.is_partner_staying_away();
         let partner = self.partner_for_lives(ack.lives)?;
         if ack.trail > audit_seq {
             return Err(CrossSiteRejection::Outdated);
@@ -389,9 +395,11 @@ impl ReplicatedState {
             .is_some_and(|made_ms| journal.proposed_at.ms() < made_ms + PARTNER_ACK_TIMEOUT_MS);
         if ack.feed == PartnerReplicationFeed::Traffic
             && is_prompt
+            && !stays_away
             && std::mem::take(&mut partner.is_behind)
         {
             self.audit(journal, AuditEvent::PartnerCaughtUp);
+            self.joining.remove(journal, &JoiningMark::PartnerIsJoining);
             self.end_partner_loss(journal);
         }
         outbox::dequeue_range(&mut self.bulk, journal, ack.feed, before, ack.through);
@@ -429,12 +437,13 @@ impl ReplicationBacklog {
             .iter()
             .filter_map(|feed| feed.pending_since_ms)
             .min();
+        let own_records = state.audit_seq().saturating_sub(partner.trail_acknowledged);
         Self {
             rows: PartnerReplicationFeed::ALL
                 .iter()
                 .map(|feed| state.unacknowledged_count(*feed) as u64)
                 .sum(),
-            records: state.audit_seq().saturating_sub(partner.trail_acknowledged),
+            records: own_records.saturating_add(state.unreturned_record_count()),
             lag_ms: oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms)),
         }
     }

@@ -7,17 +7,19 @@
 use std::ops::Bound;
 
 use izar_common::wire::peer::raw_bytes;
-use izar_common::wire::{self, level};
+use izar_common::wire::{self, Extensible, level};
 use izar_tables::EncodedTableKey;
 use serde::{Deserialize, Serialize};
 
+use super::certificates::SiteRevocations;
 use super::decisions::VersionedSetting;
 use super::feed::CrossSiteRowBatch;
 use crate::ReplicatedState;
 use crate::audit::AuditTextEncryptionKey;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::{
-    CalendarDay, CrossSiteQuotaTransfer, CrossSiteRowId, DeclaredSiteOutage, RequestNonce,
+    CalendarDay, CrossSiteQuotaTransfer, CrossSiteRowId, DeclaredSiteOutage, QuotaShareFact,
+    RequestNonce,
 };
 use crate::base::rejection::CrossSiteRejection;
 use crate::base::text::SealedTextId;
@@ -25,6 +27,8 @@ use crate::conversations::{ConversationExchange, head_branch_first};
 use crate::erasures::ErasureRecord;
 use crate::items::ProjectItemPart;
 use crate::partner::bugs::PlantedSiteBug;
+use crate::partner::joining::JoiningMark;
+use crate::partner::leaves::SiteLeave;
 use crate::turns::usage::DailyUsageTally;
 use crate::turns::usage::archive::MonthlyUsageSheet;
 
@@ -32,6 +36,8 @@ use crate::turns::usage::archive::MonthlyUsageSheet;
 const MAX_FIXED_ROW_BYTES: usize = 320;
 /// An upper bound for one day of a usage sheet.
 const MAX_USAGE_SHEET_BYTES_PER_DAY: usize = 50;
+/// An upper bound for the revocation of one node's certificates.
+const MAX_REVOCATION_BYTES: usize = 120;
 
 /// A row on its way to the partner.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -51,6 +57,9 @@ pub enum SiteSharedRow {
     Sheet(MonthlyUsageSheet),
     /// The last day whose usage may have been dropped.
     DroppedDays(CalendarDay),
+    Leave(Extensible<SiteLeave>),
+    Revocations(Extensible<SiteRevocations>),
+    ShareFact(QuotaShareFact),
 }
 
 /// The content of a row that an erasure must also remove from the Raft log.
@@ -73,7 +82,10 @@ impl SiteSharedRow {
             | Self::Nonce(_)
             | Self::Date(_)
             | Self::Sheet(_)
-            | Self::DroppedDays(_) => None,
+            | Self::Leave(_)
+            | Self::ShareFact(_)
+            | Self::DroppedDays(_)
+            | Self::Revocations(_) => None,
         }
     }
 
@@ -89,6 +101,7 @@ impl SiteSharedRow {
             | Self::Exchange(..) => level::FEATURE_LEVEL_1,
             Self::Part(part, _) => part.item.kind.level(),
             Self::Date(_) | Self::Sheet(_) | Self::DroppedDays(_) => level::FEATURE_LEVEL_3,
+            Self::Leave(_) | Self::Revocations(_) | Self::ShareFact(_) => level::FEATURE_LEVEL_5,
         }
     }
 
@@ -102,6 +115,9 @@ impl SiteSharedRow {
             Self::Part(part, _) => 3 * MAX_FIXED_ROW_BYTES + part.bytes as usize,
             Self::Sheet(sheet) => {
                 MAX_FIXED_ROW_BYTES + sheet.days.len() * MAX_USAGE_SHEET_BYTES_PER_DAY
+            }
+            Self::Revocations(list) => {
+                MAX_FIXED_ROW_BYTES + list.revocations.len() * MAX_REVOCATION_BYTES
             }
             _ => MAX_FIXED_ROW_BYTES,
         }
@@ -147,7 +163,9 @@ impl ReplicatedState {
             .keys()
             .cloned()
             .map(CrossSiteRowId::Decision);
-        decisions
+        // First, so that a rebuilt site refuses a stolen certificate before it has anything to give away.
+        self.revocation_row_names()
+            .chain(decisions)
             .chain(erasures.map(|erasure| CrossSiteRowId::from(&erasure)))
             .chain(
                 self.quota_grants
@@ -156,6 +174,8 @@ impl ReplicatedState {
                     .cloned()
                     .map(CrossSiteRowId::Rights),
             )
+            .chain(self.leaves.keys().cloned().map(CrossSiteRowId::Leave))
+            .chain(self.share_facts.names())
             .chain(self.losses().map(CrossSiteRowId::from))
             .chain(
                 self.tallies(CalendarDay(0)..=CalendarDay(u32::MAX))
@@ -174,6 +194,9 @@ impl ReplicatedState {
     pub fn shared_row(&self, name: &CrossSiteRowId) -> Option<SiteSharedRow> {
         Some(match name {
             CrossSiteRowId::Decision(setting_id) => {
+                if self.joining.has(&JoiningMark::Withheld(setting_id.clone())) {
+                    return None;
+                }
                 SiteSharedRow::Decision(self.sites.decisions.get(setting_id)?.clone().into())
             }
             CrossSiteRowId::Erasure(name) => SiteSharedRow::Erasure(self.erasure(name)?),
@@ -183,6 +206,12 @@ impl ReplicatedState {
             CrossSiteRowId::Loss(site, from_ms) => {
                 SiteSharedRow::Loss(self.losses.get(site, *from_ms)?.clone())
             }
+            CrossSiteRowId::Leave(site) => {
+                SiteSharedRow::Leave(Extensible(self.leaves.get(site)?.clone()))
+            }
+            // It is sent again when the partner's level rises.
+            CrossSiteRowId::ShareFact(_) if !self.partner_reads_share_facts() => return None,
+            CrossSiteRowId::ShareFact(fact) => SiteSharedRow::ShareFact(fact.clone()),
             CrossSiteRowId::Tally(day, line) => {
                 SiteSharedRow::Tally(self.ledger.get(*day, line)?.clone())
             }
@@ -193,6 +222,9 @@ impl ReplicatedState {
             }
             CrossSiteRowId::DroppedDays => {
                 SiteSharedRow::DroppedDays(self.usage_dropped_through()?)
+            }
+            CrossSiteRowId::Revocations(site) => {
+                SiteSharedRow::Revocations(self.shared_revocations(site)?)
             }
             CrossSiteRowId::Nonce(nonce) => SiteSharedRow::Nonce(*nonce),
             CrossSiteRowId::Part(project, id, index) => {
@@ -230,6 +262,12 @@ impl ReplicatedState {
         if shipment.after > received && !resumes {
             return Err(CrossSiteRejection::Outdated);
         }
+        if !shipment.rows.is_empty() || !shipment.trail.is_empty() {
+            let now_ms = journal.proposed_at.ms();
+            self.update_standing(journal, |notes| {
+                notes.recovery_point.last_data_ms = Some(now_ms)
+            });
+        }
         let shipment = self.apply_wipes_and_filter(journal, shipment);
         if shipment.through > received {
             self.merge_rows(journal, &shipment.rows)?;
@@ -263,6 +301,7 @@ impl ReplicatedState {
         {
             partner.is_catching_up = false;
         }
+        self.end_yielding(journal);
         Ok(())
     }
 
@@ -282,9 +321,12 @@ impl ReplicatedState {
                 SiteSharedRow::Erasure(erasure) => self.merge_erasure(journal, erasure),
                 SiteSharedRow::Rights(rights) => self.merge_rights(journal, rights),
                 SiteSharedRow::Loss(loss) => self.merge_loss(journal, loss),
+                SiteSharedRow::Leave(leave) => self.merge_leave(journal, leave),
+                SiteSharedRow::ShareFact(fact) => self.merge_share_fact(journal, fact),
                 SiteSharedRow::Tally(tally) => self.merge_tally(journal, tally),
                 SiteSharedRow::Sheet(sheet) => self.merge_sheet(journal, sheet),
                 SiteSharedRow::DroppedDays(day) => self.record_dropped_through(journal, *day),
+                SiteSharedRow::Revocations(list) => self.merge_revocations(journal, list),
                 SiteSharedRow::Nonce(nonce) => self.nonces.merge(journal, *nonce),
                 SiteSharedRow::Part(part, sealed) => {
                     self.merge_part(journal, part, sealed);

@@ -40,6 +40,9 @@ impl ReplicatedState {
 
     /// How many erasures the partner has not acknowledged.
     pub fn unacknowledged_erasures(&self) -> usize {
+        if self.partner().is_none() {
+            return 0;
+        }
         let queued = self
             .bulk
             .count(&counter_key(PartnerReplicationFeed::Decisions, true));

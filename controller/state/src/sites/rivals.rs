@@ -91,7 +91,7 @@ impl ReplicatedState {
             .and_then(|all| all.iter().rfind(|(lives, _)| Some(*lives) == self.lives()))
             .map(|(_, positions)| positions.clone());
         let partner = self.partner_mut()?;
-        partner.trail_received = received.unwrap_or(0);
+        partner.trail_received = partner.trail_received.max(received.unwrap_or(0));
         // Restore the merged positions. Otherwise a late shipment would set them, and the current one would seem to
         // leave a gap.
         for (progress, position) in partner.feeds.iter_mut().zip(positions.unwrap_or_default()) {

@@ -7,19 +7,25 @@ mod cases;
 mod dates;
 mod deployments;
 mod invariants;
+mod joining;
+mod leaving;
+mod lifecycle;
+mod quotas;
 mod rivals;
 mod site;
+mod standing;
 mod users;
 mod wipes;
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use anyhow::{Context, Result, bail};
+use izar_common::wire::{Extensible, level};
 use rand::prelude::*;
 
 use super::PartnerSiteCommand;
 use super::feed::CrossSiteRowBatch;
+use super::joining::FirstMeeting;
 use super::merge::SiteSharedRow;
 use crate::base::journal::CommandReply;
 use crate::base::names::{CalendarDay, SiteLife};
@@ -51,8 +57,7 @@ struct World {
     has_restores: bool,
     /// What a site has reported as replicated.
     confirmed: Vec<Fact>,
-    /// Calls that either site has accepted for the project with a quota.
-    calls: BTreeMap<CalendarDay, u64>,
+    quotas: quotas::QuotaBook,
     /// The source of values that occur only once.
     counter: u32,
 }
@@ -125,13 +130,15 @@ fn run(seed: u64) -> Result<()> {
     if let Some(ward) = ward {
         ward.check_end(&world)?;
     }
-    world.check_end()
+    world.check_end()?;
+    quotas::run(seed)?;
+    lifecycle::run(seed).context("the life of a pair")
 }
 
 impl World {
-    /// Site b joins site a, which has already served requests and made a backup.
-    fn new(seed: u64) -> Result<Self> {
-        let mut world = Self {
+    /// Two sites that have just been installed.
+    fn empty(seed: u64) -> Self {
+        Self {
             random: SmallRng::seed_from_u64(seed),
             now_ms: 20_000 * DAY_MS + HOUR_MS,
             sites: ["a", "b"].map(Site::new),
@@ -142,9 +149,14 @@ impl World {
             has_wrong_clocks: seed % 2 == 1,
             has_restores: seed % 3 != 2,
             confirmed: Vec::new(),
-            calls: BTreeMap::new(),
+            quotas: Default::default(),
             counter: 10_000,
-        };
+        }
+    }
+
+    /// Site b joins site a, which has already served requests and made a backup.
+    fn new(seed: u64) -> Result<Self> {
+        let mut world = Self::empty(seed);
         // Level 2 erases, pairs and repairs in batches. Some runs have one site at each level.
         for site in &mut world.sites[..[0, 2, 2, 1][seed as usize / 2 % 4]] {
             site.state.head.level = 2;
@@ -187,6 +199,7 @@ impl World {
             982..986 if self.has_restores && may_fail => {
                 let partner = self.sites[1 - at].state.site().clone();
                 self.sites[at].restore(&mut self.random, &partner);
+                self.note_takeover(&[0, 1]);
             }
             986..988 if may_fail => self.lose(at),
             988..994 if self.off.is_some() || self.random.random() => self.settle()?,
@@ -214,6 +227,7 @@ impl World {
     fn lose(&mut self, at: usize) {
         self.off = Some(at);
         self.now_ms += 5000;
+        self.note_takeover(&[1 - at]);
         self.order(
             1 - at,
             PartnerSiteCommand::DeclareLost(self.sites[at].state.site().clone()),
@@ -229,6 +243,7 @@ impl World {
                 .filter(|partner| partner.own_life.is_some())
                 .cloned()
         });
+        let [own, other] = [at, 1 - at].map(|at| &self.sites[at]);
         match (ours, theirs) {
             (None, _) => {
                 let partner = self.sites[1 - at].state.site().clone();
@@ -236,10 +251,24 @@ impl World {
                 self.order(at, PartnerSiteCommand::Pair { partner, life });
             }
             (Some(ours), Some(theirs)) if ours.met.last() != theirs.own_life.as_ref() => {
-                let meet = PartnerSiteCommand::Meet {
-                    was: ours.met.last().copied(),
-                    life: theirs.own_life.unwrap(),
-                    first_met: theirs.met.first().copied(),
+                let life = theirs.own_life.unwrap();
+                let first_met = theirs.met.first().copied();
+                let meet = if ours.met.is_empty() && own.state.level() >= level::FEATURE_LEVEL_5 {
+                    let ahead_ms = other.ahead_ms - own.ahead_ms;
+                    let first_ms = other.state.first_setting_ms();
+                    PartnerSiteCommand::Join(Extensible(FirstMeeting {
+                        life,
+                        first_met,
+                        level: other.state.level(),
+                        is_partner_older: own.state.is_younger_than(first_ms, ahead_ms),
+                    }))
+                } else {
+                    let was = ours.met.last().copied();
+                    PartnerSiteCommand::Meet {
+                        was,
+                        life,
+                        first_met,
+                    }
                 };
                 self.wire.push((at, Message::Order(meet)));
             }

@@ -156,14 +156,7 @@ impl ReplicatedState {
                 if (2..record.seq).contains(&first) {
                     // The missing records may have closed any turn.
                     self.abandon_partner_turns(journal);
-                    self.audit(
-                        journal,
-                        AuditEvent::TrailGap {
-                            life,
-                            first,
-                            last: record.seq - 1,
-                        },
-                    );
+                    self.record_trail_gap(journal, life, first, record.seq - 1);
                 }
                 frames.extend_from_slice(bytes);
                 let signed = self.head.audit.copies.entry(life).or_default();

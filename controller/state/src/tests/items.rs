@@ -1,6 +1,7 @@
 //! Items: whole or invisible, and gone for good with their owners.
 
 mod indexes;
+mod membership;
 
 use super::*;
 use crate::items::{ItemCommand, ItemKind, ItemKindDiscriminant, ProjectItem, ProjectItemPart};

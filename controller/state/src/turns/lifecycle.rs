@@ -216,6 +216,7 @@ impl ReplicatedState {
         self.change_turn_bill(journal, id, |bill, opening| {
             bill.with_reservation(opening.admission_terms.tokens)
         });
+        self.take_missing_shares(journal, id);
     }
 
     /// Undoes `mark_running` and `reserve_tokens` for a turn that is about to close, and charges what it used.

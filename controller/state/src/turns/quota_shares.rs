@@ -1,28 +1,33 @@
 //! Divides daily quotas between the sites, so that no partition lets them spend more than the whole.
 //!
 //! Each site begins a day with half. One that runs out asks its partner, which hands over a part of what it
-//! has left. What a site has handed over is a sum that only it raises, so the greater sum wins a merge.
+//! has left. What a site has handed over is a sum that only grows, so the greater sum wins a merge.
+//!
+//! Recovery uses the same sums. A survivor hands over to itself in the name of its absent partner, which finds its share
+//! that much smaller when it returns. A new life continues the sums of its site's earlier lives. So a quota is exceeded
+//! only by spending that never reached the site that took over. `partner::share_facts` decides who may do either.
+//!
 //! Source: Balegas et al. 2015, "Extending Eventually Consistent Cloud Databases for Enforcing Numeric
 //! Invariants" (bounded counters).
 
 use std::collections::BTreeMap;
 
-use izar_common::wire::WireMessage;
+use izar_common::id::TurnId;
+use izar_common::wire::{WireMessage, level};
 
 use super::TurnQuotaCheckInputs;
 use super::usage::UsageCounts;
 use crate::ReplicatedState;
 use crate::access::policy::Policy;
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{
-    CalendarDay, CrossSiteRowId, QuotaAccountId, SenderReceiverSiteLives, SiteLife,
-};
 pub use crate::base::names::{
-    CrossSiteQuotaTransfer, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
+    CrossSiteQuotaTransfer, QuotaShareFact, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
 };
+use crate::base::names::{CrossSiteRowId, QuotaAccountId, SenderReceiverSiteLives, SiteLife};
 use crate::base::rejection::{CrossSiteRejection, QuotaExceeded};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::partner::bugs::PlantedSiteBug;
+use crate::partner::share_facts::QuotaShareOwner;
 
 /// How long after the start of their day the grants are kept. Turns can be resumed on the next day.
 const QUOTA_GRANT_RETENTION_MS: u64 = 7 * 86_400_000;
@@ -78,26 +83,6 @@ impl ReplicatedState {
             .map_or(0, |rights| rights.amount)
     }
 
-    /// The accounts that have spent more than their quota on a day since `first`.
-    pub fn overdrawn_accounts(&self, first: CalendarDay) -> Vec<(CalendarDay, QuotaAccountId)> {
-        let is_overdrawn = |(day, account): &(CalendarDay, QuotaAccountId)| {
-            let exceeds = |unit: QuotaUnit| {
-                self.account_limit(account, unit)
-                    .is_some_and(|limit| unit.amount_in(self.account_usage(account, *day)) > limit)
-            };
-            exceeds(QuotaUnit::Calls) || exceeds(QuotaUnit::Tokens)
-        };
-        let tallies = self.tallies(first..=CalendarDay(u32::MAX));
-        let accounts = tallies.flat_map(|tally| {
-            QuotaAccountId::key_and_project(&tally.key, &tally.project, &tally.tenant)
-                .map(|account| (tally.day, account))
-        });
-        let mut overdrawn: Vec<_> = accounts.filter(is_overdrawn).collect();
-        overdrawn.sort_unstable();
-        overdrawn.dedup();
-        overdrawn
-    }
-
     /// The life that new turns are charged to.
     pub(super) fn charged_life(&self) -> SiteLife {
         self.lives().map(|lives| lives.from).unwrap_or_default()
@@ -114,25 +99,51 @@ impl ReplicatedState {
         let Some(lives) = self.lives() else {
             return Ok(());
         };
-        let grant = QuotaTransferId {
-            day: admission_terms.day,
-            account: account.clone(),
-            unit,
-            lives: lives.reversed(),
-        };
-        match self.remaining_share(&grant, admission_terms.day_began_ms) {
-            Some(left) if left < i128::from(amount) && amount > 0 => {
-                let received = CrossSiteQuotaTransfer {
-                    amount: self.granted_amount(&grant),
-                    grant,
-                    day_began_ms: admission_terms.day_began_ms,
-                };
-                let missing = (i128::from(amount) - left).try_into().unwrap_or(u64::MAX);
-                Err(QuotaExceeded::Share(
-                    QuotaTransferRequest { received, missing }.into(),
-                ))
+        if amount == 0 || self.may_take_partner_share() {
+            return Ok(());
+        }
+        let received = self.received_transfer(lives, account, admission_terms, unit);
+        let missing = match self.remaining_share(&received.grant, received.day_began_ms) {
+            // An older partner takes nothing of this site's share, and would read 0 as a request for half of its own.
+            Some(_) if self.is_share_lent() && self.partner_reads_share_facts() => 0,
+            Some(left) if left < i128::from(amount) => {
+                (i128::from(amount) - left).try_into().unwrap_or(u64::MAX)
             }
-            _ => Ok(()),
+            _ => return Ok(()),
+        };
+        Err(QuotaExceeded::Share(
+            QuotaTransferRequest { received, missing }.into(),
+        ))
+    }
+
+    /// Takes from an absent partner's share what a turn has reserved beyond this site's own. Like a handover, it also
+    /// takes half of the rest, so that few turns need to.
+    pub(super) fn take_missing_shares(&mut self, journal: &mut ApplyJournal, id: TurnId) {
+        let Some((lives, row)) = self.lives().zip(self.turns.get(&id)) else {
+            return;
+        };
+        if !self.may_take_partner_share() || PlantedSiteBug::LostShareTakenUnrecorded.is_planted() {
+            return;
+        }
+        let opening = &row.turn.opening;
+        let terms = opening.admission_terms;
+        for account in
+            QuotaAccountId::key_and_project(&opening.key, &opening.project, &opening.tenant)
+        {
+            for unit in [QuotaUnit::Calls, QuotaUnit::Tokens] {
+                let mut received = self.received_transfer(lives, &account, &terms, unit);
+                let left = self.remaining_share(&received.grant, terms.day_began_ms);
+                if let Some((left, limit)) = left.zip(self.account_limit(&account, unit))
+                    && left < 0
+                {
+                    let used = unit.amount_in(self.account_usage(&account, terms.day));
+                    let taken = i128::from(limit.saturating_sub(used) / 2) - left;
+                    received.amount = received
+                        .amount
+                        .saturating_add(taken.try_into().unwrap_or(u64::MAX));
+                    self.publish_transfer(journal, &received);
+                }
+            }
         }
     }
 
@@ -146,8 +157,17 @@ impl ReplicatedState {
             amount,
             day_began_ms,
         } = &transfer_request.received;
-        if self.partner_for_lives(grant.lives)?.is_catching_up {
+        let is_catching_up = self.partner_for_lives(grant.lives)?.is_catching_up;
+        if is_catching_up && !self.holds_site_share() {
             return Err(CrossSiteRejection::CatchingUp);
+        }
+        if self.level() >= level::FEATURE_LEVEL_5 {
+            if transfer_request.missing == 0 {
+                self.give_share_back(journal);
+                return Ok(());
+            }
+            // The partner may have taken more during an outage than has arrived here.
+            self.merge_rights(journal, &transfer_request.received);
         }
         // Many requests run out at the same moment; one handover serves them all.
         if self.granted_amount(grant) > *amount {
@@ -161,8 +181,7 @@ impl ReplicatedState {
             .ok_or(CrossSiteRejection::NoRights)?;
 
         let amount = amount.saturating_add(transfer_request.missing.max(left / 2));
-        journal.queue_for_partner(CrossSiteRowId::Rights(grant.clone()));
-        self.merge_rights(
+        self.publish_transfer(
             journal,
             &CrossSiteQuotaTransfer {
                 amount,
@@ -185,20 +204,63 @@ impl ReplicatedState {
         }
     }
 
+    fn publish_transfer(&mut self, journal: &mut ApplyJournal, transfer: &CrossSiteQuotaTransfer) {
+        journal.queue_for_partner(CrossSiteRowId::Rights(transfer.grant.clone()));
+        self.merge_rights(journal, transfer);
+    }
+
+    /// What this life has received of a quota from the partner's.
+    fn received_transfer(
+        &self,
+        lives: SenderReceiverSiteLives,
+        account: &QuotaAccountId,
+        admission_terms: &TurnQuotaCheckInputs,
+        unit: QuotaUnit,
+    ) -> CrossSiteQuotaTransfer {
+        let grant = QuotaTransferId {
+            day: admission_terms.day,
+            account: account.clone(),
+            unit,
+            lives: lives.reversed(),
+        };
+        CrossSiteQuotaTransfer {
+            amount: self.granted_amount(&grant),
+            grant,
+            day_began_ms: admission_terms.day_began_ms,
+        }
+    }
+
     /// What this site may still spend or hand over of a grant's quota. It is negative if the quota was
-    /// lowered, and `None` without a quota.
+    /// lowered or overdrawn, and `None` without a quota.
     fn remaining_share(&self, grant: &QuotaTransferId, day_began_ms: u64) -> Option<i128> {
-        let QuotaTransferId {
-            day, account, unit, ..
-        } = grant;
-        let spent_by = |life| unit.amount_in(self.ledger.spent_by(life, account, *day));
+        let limit = self.account_limit(&grant.account, grant.unit)?;
+        let mut balances = self.balances_by_life(grant);
         // What was spent before the sites met is taken from both.
-        let quota = self
-            .account_limit(account, *unit)?
-            .saturating_sub(spent_by(SiteLife::default()));
-        let life = self.charged_life();
-        let mut left = i128::from(self.initial_share(account, quota, day_began_ms)?)
-            - i128::from(spent_by(life));
+        let spent_alone = -balances.remove(&SiteLife::default()).unwrap_or(0);
+        let quota = u64::try_from(i128::from(limit) - spent_alone).unwrap_or(0);
+        let own_balance = balances.remove(&self.charged_life()).unwrap_or(0);
+        let mut left =
+            i128::from(self.initial_share(&grant.account, quota, day_began_ms)?) + own_balance;
+
+        if self.holds_site_share() && !PlantedSiteBug::RestoredSiteKeepsShare.is_planted() {
+            for (life, balance) in balances {
+                left += match self.share_owner(life) {
+                    QuotaShareOwner::ThisSite => balance,
+                    QuotaShareOwner::Partner => 0,
+                    // The partner may count it too, so only a debt is safe to take over.
+                    QuotaShareOwner::Unknown => balance.min(0),
+                };
+            }
+        }
+        Some(left)
+    }
+
+    /// What each life has received of a grant's quota, less what it has spent and handed over.
+    fn balances_by_life(&self, grant: &QuotaTransferId) -> BTreeMap<SiteLife, i128> {
+        let spending = self.ledger.spending_by_life(&grant.account, grant.day);
+        let mut balances: BTreeMap<_, _> = spending
+            .map(|(life, spent)| (life, -i128::from(grant.unit.amount_in(spent))))
+            .collect();
 
         let range_bound = |life| QuotaTransferId {
             lives: SenderReceiverSiteLives {
@@ -212,13 +274,12 @@ impl ReplicatedState {
             .0
             .range(range_bound(SiteLife(0))..=range_bound(SiteLife(u64::MAX)))
         {
-            if lives.to == life {
-                left += i128::from(rights.amount);
-            } else if lives.from == life && !PlantedSiteBug::GivenRightsKept.is_planted() {
-                left -= i128::from(rights.amount);
+            *balances.entry(lives.to).or_default() += i128::from(rights.amount);
+            if !PlantedSiteBug::GivenRightsKept.is_planted() {
+                *balances.entry(lives.from).or_default() -= i128::from(rights.amount);
             }
         }
-        Some(left)
+        balances
     }
 
     /// The part of a quota with which this site begins a day.
@@ -234,14 +295,11 @@ impl ReplicatedState {
             QuotaAccountId::Key(id) => self.config.keys.get(id)?.created.ms(),
             QuotaAccountId::Project(..) => 0,
         };
-        if day_began_ms.max(created_ms) < partner.share_from_ms
-            && !PlantedSiteBug::RestoredSiteKeepsShare.is_planted()
-        {
+        if day_began_ms.max(created_ms) < partner.share_from_ms && !self.holds_site_share() {
             return Some(0);
         }
         Some(
-            match [self.site(), &partner.site].map(|site| self.losses.was_lost(site, day_began_ms))
-            {
+            match [self.site(), &partner.site].map(|site| self.forfeits_day(site, day_began_ms)) {
                 [true, false] => 0,
                 [false, true] => quota,
                 _ if *self.site() < partner.site => quota.div_ceil(2),
@@ -250,7 +308,7 @@ impl ReplicatedState {
         )
     }
 
-    fn account_limit(&self, account: &QuotaAccountId, unit: QuotaUnit) -> Option<u64> {
+    pub(super) fn account_limit(&self, account: &QuotaAccountId, unit: QuotaUnit) -> Option<u64> {
         unit.daily_limit(match account {
             QuotaAccountId::Key(id) => &self.config.keys.get(id)?.policy,
             QuotaAccountId::Project(id, tenant) => {

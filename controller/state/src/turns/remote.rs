@@ -55,9 +55,10 @@ impl ReplicatedState {
         self.partner_turns.awaited_seq.unwrap_or(self.audit_seq())
     }
 
-    /// Marks a turn's newest record to be sent at once, or notes that the turn does not wait.
+    /// Marks a turn's newest record to be sent at once if the turn waits, and notes if it may stay unacknowledged.
     pub(super) fn await_partner_ack(&mut self, journal: &mut ApplyJournal, turn: TurnId) {
-        let row = self.partner().and_then(|_| self.turns.get(&turn));
+        // Also after the partner was retired, so that the trail shows which answers have no second copy.
+        let row = self.partner.as_ref().and_then(|_| self.turns.get(&turn));
         let replication = row
             .map(|row| row.turn.opening.admission_terms.replicated)
             .unwrap_or_default();
@@ -65,9 +66,11 @@ impl ReplicatedState {
             return;
         }
         self.partner_turns.awaited_seq = Some(self.audit_seq());
-        match self.check_partner_wait(replication) {
-            Ok(true) => journal.output.wakes_partner_link = true,
-            _ => self.audit(journal, AuditEvent::TurnUnacknowledged { turn }),
+        let must_wait = self.check_partner_wait(replication);
+        // A strict turn that has begun also waits for a partner that is behind, but is marked in advance.
+        journal.output.wakes_partner_link |= must_wait != Ok(false);
+        if must_wait != Ok(true) {
+            self.audit(journal, AuditEvent::TurnUnacknowledged { turn });
         }
     }
 

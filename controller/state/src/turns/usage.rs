@@ -189,20 +189,24 @@ impl UsageLedger {
         self.by_day.get(&day)?.tallies.get(line)
     }
 
-    /// What an account has used on a day in one life of a site.
-    pub fn spent_by(
+    /// What an account has used on a day in each life of the sites that has used it.
+    pub fn spending_by_life(
         &self,
-        life: SiteLife,
         account: &QuotaAccountId,
         day: CalendarDay,
-    ) -> UsageCounts {
-        let totals = self
-            .by_day
-            .get(&day)
-            .and_then(|ledger_day| ledger_day.totals.get(&life));
-        totals
-            .and_then(|totals| totals.get(account).copied())
-            .unwrap_or_default()
+    ) -> impl Iterator<Item = (SiteLife, UsageCounts)> {
+        let lives = self.by_day.get(&day).into_iter();
+        lives
+            .flat_map(|ledger_day| &ledger_day.totals)
+            .filter_map(move |(life, totals)| Some((*life, *totals.get(account)?)))
+    }
+
+    /// The accounts that were used on a day, once for each life and in no fixed order.
+    pub fn accounts(&self, day: CalendarDay) -> impl Iterator<Item = &QuotaAccountId> {
+        let lives = self.by_day.get(&day).into_iter();
+        lives
+            .flat_map(|ledger_day| ledger_day.totals.values())
+            .flat_map(HashMap::keys)
     }
 
     fn tally_count(&self) -> usize {
@@ -345,12 +349,9 @@ impl ReplicatedState {
 
     /// What a key or a project has used on a day, at both sites.
     pub fn account_usage(&self, account: &QuotaAccountId, day: CalendarDay) -> UsageCounts {
-        let ledger_day = self.ledger.by_day.get(&day);
-        let lives = ledger_day
-            .into_iter()
-            .flat_map(|ledger_day| ledger_day.totals.values());
-        lives
-            .filter_map(|totals| totals.get(account).copied())
+        self.ledger
+            .spending_by_life(account, day)
+            .map(|(_, spent)| spent)
             .fold(UsageCounts::default(), UsageCounts::plus)
     }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy)]
 pub struct Access {
     pub site: usize,
-    /// 1 after its site was restored, which starts every register anew.
-    pub life: u8,
+    /// How often its site was lost. Each life has a register of its own.
+    pub life: usize,
     pub is_write: bool,
     /// 0 is the value before the first write.
     pub value: u64,
@@ -110,8 +110,7 @@ mod tests {
                         random.random_range(0..=3)
                     },
                     began: pair[0].min(pair[1]),
-                    ended: Some(pair[0].max(pair[1]))
-                        .filter(|_| !is_write || random.random_bool(0.8)),
+                    ended: (!is_write || random.random_bool(0.8)).then_some(pair[0].max(pair[1])),
                 }
             };
             let accesses: Vec<_> = (1..).zip(times.chunks(2)).map(access).collect();

@@ -1,42 +1,40 @@
 //! The audit trail and the bill: each answered turn and each act is in them exactly once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, ensure};
-use izar_common::id::DeploymentId;
-use izar_common::tasks::blocking;
+use izar_common::id::{DeploymentId, NodeId};
 use izar_state::AuditEvent;
-use izar_state::audit::{self, AuditRecord};
+use izar_state::audit::AuditRecord;
 use izar_state::reports;
 use izar_state::turns::usage::UsageCounts;
 
+use super::export::Export;
 use crate::clients::{self, USAGE};
 use crate::controller::Controller;
 use crate::ledger::{Look, Told, ledger};
 use crate::trace::fail;
 use crate::world::SITE_NAMES;
 
-/// How often a trail has each record, by the site that wrote it and what it says.
-struct Records(BTreeMap<(String, String), usize>);
+/// What the records of an export say, each with the site that wrote it.
+#[derive(Default)]
+struct Records {
+    all: BTreeSet<(String, String)>,
+    /// Those that one trail has twice. Two may share a record, because a restored site's trail begins like the
+    /// one before.
+    repeated: BTreeSet<(String, String)>,
+}
 
-/// Checks a controller's own trail and its copy of the other site's.
-pub async fn check_records(controller: &Controller, look: Look) -> anyhow::Result<()> {
-    let disk = controller.raft.wait_for_flush().await?;
-    let read = move || {
-        let segments = disk.audit_trail()?.segments.into_iter();
-        segments
-            .map(|segment| segment.read())
-            .collect::<anyhow::Result<Vec<_>>>()
-    };
-    let records = Records::count(&blocking(read).await?, controller)?;
+/// Checks a controller's own trail and its copies of those of other lives.
+pub fn check_records(export: &Export, node: &NodeId, look: Look) -> anyhow::Result<()> {
+    let records = Records::read(export)?;
 
-    let node = &controller.config.node;
     let ledger = ledger();
     let mut due = Vec::new();
     for (number, turn) in ledger.turns.iter().enumerate() {
         let opened = format!("opening of {}", turn.id);
         let finished = format!("end of {}", turn.id);
-        if turn.is_refused && records.0.keys().any(|(_, what)| *what == opened) {
+        if turn.is_refused && records.all.iter().any(|(_, what)| *what == opened) {
             fail(format_args!(
                 "a refused turn is audited as opened: {node} has turn {number}"
             ));
@@ -48,31 +46,25 @@ pub async fn check_records(controller: &Controller, look: Look) -> anyhow::Resul
         let told = write.ended.map(|at| Told {
             site: write.site,
             at,
-            is_replicated: false,
+            replicated_to: None,
         });
         due.extend(told.map(|told| (clients::act(write.value), write.began, told)));
     }
 
     for (what, born, told) in due {
-        let count = records
-            .0
-            .get(&(SITE_NAMES[told.site].to_owned(), what.clone()));
-        // After a restore, the other site has a copy of each life's trail, and they begin alike. The restored
-        // site does not get back its own later records, nor its copy of the other's.
-        let is_comparable = ledger.restore.is_none() || told.site == look.site;
-        let own = Told {
-            is_replicated: false,
-            ..told
-        };
-        let is_due = ledger.binds(&own, look) && ledger.is_within_audit_retention(born);
-        match count {
-            _ if !is_comparable => {}
-            Some(2..) => fail(format_args!(
-                "a record is in the audit trail twice: {node} repeats the {what}; {told}"
-            )),
-            None if is_due => anyhow::bail!("the audit trail lacks the {what}; {told}"),
-            _ => {}
+        let is_due = ledger.binds(&told, look) && ledger.is_within_audit_retention(born);
+        let record = (SITE_NAMES[told.site].to_owned(), what);
+        if records.repeated.contains(&record) {
+            fail(format_args!(
+                "a record is in the audit trail twice: {node} repeats the {}; {told}",
+                record.1
+            ));
         }
+        ensure!(
+            !is_due || records.all.contains(&record),
+            "the audit trail of {node} lacks the {}; {told}",
+            record.1
+        );
     }
     Ok(())
 }
@@ -121,34 +113,28 @@ pub fn check_charges(controller: &Controller, look: Look) -> anyhow::Result<()> 
 }
 
 impl Records {
-    fn count(segments: &[Vec<u8>], controller: &Controller) -> anyhow::Result<Self> {
-        let mut counts = BTreeMap::new();
-        let mut last_own = None;
-        for frame in segments
-            .iter()
-            .flat_map(|segment| audit::flattened_frames(segment))
-        {
-            let AuditRecord {
-                site, seq, what, ..
-            } = frame
-                .and_then(|frame| frame.record())
-                .context("read the audit trail")?;
-            if site == controller.config.site {
-                let last = last_own.replace(seq).unwrap_or(seq - 1);
-                ensure!(seq == last + 1, "audit record {seq} follows record {last}");
+    fn read(export: &Export) -> anyhow::Result<Self> {
+        let mut records = Self::default();
+        for lines in export.trails.values() {
+            let mut seen = BTreeSet::new();
+            for line in lines {
+                let AuditRecord { site, what, .. } =
+                    serde_json::from_str(line).context("read the audit trail")?;
+                let what = match what {
+                    AuditEvent::TurnOpened { opening } => format!("opening of {}", opening.turn),
+                    AuditEvent::TurnClosed(closing) | AuditEvent::TurnCorrected(closing)
+                        if closing.status == 200 =>
+                    {
+                        format!("end of {}", closing.turn)
+                    }
+                    AuditEvent::Administered { act } => act.call.request,
+                    _ => continue,
+                };
+                let record = (site.to_string(), what);
+                records.repeated.extend(seen.replace(record));
             }
-            let what = match what {
-                AuditEvent::TurnOpened { opening } => format!("opening of {}", opening.turn),
-                AuditEvent::TurnClosed(closing) | AuditEvent::TurnCorrected(closing)
-                    if closing.status == 200 =>
-                {
-                    format!("end of {}", closing.turn)
-                }
-                AuditEvent::Administered { act } => act.call.request,
-                _ => continue,
-            };
-            *counts.entry((site.to_string(), what)).or_default() += 1;
+            records.all.append(&mut seen);
         }
-        Ok(Self(counts))
+        Ok(records)
     }
 }

@@ -1,10 +1,11 @@
 //! Generators of the commands whose effect no client checks. They use few names, so that commands meet.
 
+mod cluster;
+
 use izar_common::health::gpu::{
     GpuHealthHold, GpuRepairAction, GpuRepairOutcome, RequiredGpuRepair,
 };
-use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, NodeRole, ProjectId, TurnId};
-use izar_common::tls::Revocation;
+use izar_common::id::{ContextId, DeploymentId, Hash, ItemId, ProjectId, TurnId};
 use izar_common::wire::Extensible;
 use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
 use izar_state::access::filters::ProjectWordList;
@@ -15,7 +16,7 @@ use izar_state::access::removals::RemovedTenantOrProjectId;
 use izar_state::access::safeguards::AdminSafeguards;
 use izar_state::access::tenants::DisplayNameOwner;
 use izar_state::base::text::SealedTextId;
-use izar_state::cluster::{alerts, histories};
+use izar_state::cluster::alerts;
 use izar_state::command::{Command, CommandRejection, import_exchanges, import_part};
 use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use izar_state::conversations::{ConversationExchange, TurnConversationLink};
@@ -29,7 +30,6 @@ use izar_state::fixture::{self, name};
 use izar_state::items::objects::{self, ObjectStoreNamespaceId, ObjectStoreTaskKind};
 use izar_state::items::{self, ItemKind, ItemKindDiscriminant, ProjectItem, ProjectItemPart};
 use izar_state::preconditions::CommandPrecondition;
-use izar_state::sites::{self, DrillFault, FailureDrill, SiteLife};
 use izar_state::turns::facts::RequestRoutingFacts;
 use izar_state::turns::quota::{QuotaExceeded, TurnlessRateLimitCharge};
 use izar_state::turns::release::TurnTokenReservationRelease;
@@ -218,7 +218,7 @@ impl Draw {
                 DisplayNameOwner::Tenant(tenant.clone()),
                 DisplayNameOwner::Project(id, tenant),
             ])?,
-            name: Some(either("科室")).filter(|_| random()),
+            name: random::<bool>().then_some(either("科室")),
         })
     }
 
@@ -244,7 +244,7 @@ impl Draw {
         };
         one(Command::SetGuard {
             project: self.project.clone(),
-            guard: Some(Extensible(guard)).filter(|_| random()),
+            guard: random::<bool>().then_some(Extensible(guard)),
         })
     }
 
@@ -255,7 +255,7 @@ impl Draw {
         one(Command::SetProviderAccess {
             project: self.project.clone(),
             provider: either("provider"),
-            access: Some(Extensible(access)).filter(|_| random()),
+            access: random::<bool>().then_some(Extensible(access)),
         })
     }
 
@@ -281,10 +281,11 @@ impl Draw {
     }
 
     pub fn deploy(&self) -> Drawn {
-        let deployment = Deployment {
+        let mut deployment = Deployment {
             id: either("deployment"),
             ..fixture::deployment(random_range(1..4))
         };
+        deployment.engine.is_calibrated = deployment.replicas == 3;
         Some(vec![
             Command::RegisterModel(fixture::manifest()),
             Command::Deploy(deployment),
@@ -293,10 +294,12 @@ impl Draw {
 
     pub fn redeploy(&self) -> Drawn {
         let was = self.deployment()?.clone();
-        let deployment = Deployment {
+        let mut deployment = Deployment {
             replicas: random_range(1..9),
             ..was.clone()
         };
+        // Some changes switch the rounding too.
+        deployment.engine.is_calibrated ^= deployment.replicas > 6;
         one(Command::Redeploy { was, deployment })
     }
 
@@ -308,7 +311,7 @@ impl Draw {
         let target: DeploymentId = self.deployment()?.id.clone();
         one(Command::SetAlias {
             alias: either("alias"),
-            deployment: Some(target).filter(|_| random()),
+            deployment: random::<bool>().then_some(target),
         })
     }
 
@@ -323,7 +326,7 @@ impl Draw {
         };
         let mut route = ModelRoute {
             fallbacks: Vec::from_iter(self.deployment().map(|one| one.id.clone())),
-            hosted: Some(name("provider-0/chat")).filter(|_| random()),
+            hosted: random::<bool>().then_some(name("provider-0/chat")),
             ..ModelRoute::single_target(target.id.clone())
         };
         if random() {
@@ -342,7 +345,7 @@ impl Draw {
         let options = Extensible(ServingOptions {
             max_answer_tokens: Some(random_range(1..100)),
             idle_after_s: Some(3_600),
-            truncate_inputs: Some(true).filter(|_| random()),
+            truncate_inputs: random::<bool>().then_some(true),
             max_replicas: any([None, Some(2), Some(6), Some(12)])?,
             scale_up_after_s: any([None, Some(1)])?,
             scale_down_after_s: any([None, Some(1)])?,
@@ -418,7 +421,7 @@ impl Draw {
         one(Command::HoldGpu {
             agent: name("agent"),
             hold,
-            fell_ms: Some(self.now_ms).filter(|_| rand::random_bool(0.2)),
+            fell_ms: rand::random_bool(0.2).then_some(self.now_ms),
         })
     }
 
@@ -579,8 +582,10 @@ impl Draw {
             Command::PutTenant(Tenant::new(name(OWNER))),
             Command::PutProject(project),
         ];
-        commands
-            .extend((!self.config.keys.contains_key(OWNER)).then(|| clients::key(OWNER, OWNER)));
+        if !self.config.keys.contains_key(OWNER) {
+            // Real ids are random, so a key never has two dates. Both sites may create this one.
+            commands.push(clients::key_created_at(OWNER, OWNER, 1_700_000_000_000));
+        }
         commands.extend((0..3).map(|_| Command::OpenTurn(self.controller.opening(OWNER))));
         Some(commands)
     }
@@ -694,6 +699,7 @@ impl Draw {
         };
         let is_withdrawn = random();
         put(Some(ItemKind::Withdrawal { is_withdrawn }), &[&document]);
+        put(Some(ItemKind::KnowledgeBaseMark), &[&file]);
         Some(commands)
     }
 
@@ -851,6 +857,20 @@ impl Draw {
         )))
     }
 
+    pub fn note_truncation(&self) -> Drawn {
+        let prompt = audit::TruncatedProviderPrompt {
+            turn: TurnId::random(self.now_ms),
+            project: self.project.clone(),
+            key: name("key-1"),
+            model: name("provider-0/chat"),
+            estimated_tokens: random_range(9_000..90_000),
+            reported_tokens: 2_048,
+        };
+        one(Command::Audit(audit::AuditCommand::NoteTruncation(
+            Extensible(prompt),
+        )))
+    }
+
     pub fn add_text_key(&self) -> Drawn {
         let id = Hash(random());
         one(Command::Audit(audit::AuditCommand::AddTextKey(
@@ -937,60 +957,5 @@ impl Draw {
         one(Command::Alerts(alerts::AlertCommand::Unsilence(
             self.alert(),
         )))
-    }
-}
-
-/// The cluster and the other site.
-impl Draw {
-    fn to_partner(&self, command: sites::PartnerSiteCommand) -> Drawn {
-        self.state(ReplicatedState::lives)?;
-        one(Command::Sites(command))
-    }
-
-    pub fn revoke_certificates(&self) -> Drawn {
-        one(Command::RevokeCertificates(Revocation {
-            role: NodeRole::Agent,
-            node: name("agent"),
-            before_s: (self.now_ms / 1_000).cast_signed(),
-        }))
-    }
-
-    pub fn note_foreign_backups(&self) -> Drawn {
-        one(Command::History(
-            histories::BackupLineageCommand::NoteForeign(random_range(0..3)),
-        ))
-    }
-
-    pub fn resend(&self) -> Drawn {
-        self.to_partner(sites::PartnerSiteCommand::Resend(vec![
-            self.exchange()?.qualified_context_id(),
-        ]))
-    }
-
-    /// It names no bucket, because sending rows again would hide those that replication has lost.
-    pub fn repair(&self) -> Drawn {
-        self.to_partner(sites::PartnerSiteCommand::Repair(Default::default()))
-    }
-
-    /// The configuration allows no drills, so only the row is written.
-    pub fn plan_drill(&self) -> Drawn {
-        self.to_partner(sites::PartnerSiteCommand::Drill(FailureDrill {
-            fault: DrillFault::Link,
-            from_ms: self.now_ms,
-            until_ms: self.now_ms + 1_000,
-        }))
-    }
-
-    pub fn note_rival(&self) -> Drawn {
-        self.to_partner(sites::PartnerSiteCommand::NoteRival(SiteLife(random())))
-    }
-
-    /// An operator may do so only for a life that is running, which is certain while none was replaced.
-    pub fn take_back(&self) -> Drawn {
-        let life = self
-            .state(ReplicatedState::lives)
-            .filter(|_| crate::ledger::ledger().restore.is_none())?
-            .to;
-        self.to_partner(sites::PartnerSiteCommand::TakeBack(life))
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use libc::{EEXIST, EISDIR, ENOENT, ENOTDIR, ENOTEMPTY};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::Errno;
 use super::content::Content;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::threads::Event;
 use super::{Errno, Kernel};

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::calls::threads::{real_wait, real_wake};
 use super::net::Datagram;

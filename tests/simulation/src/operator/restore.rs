@@ -1,4 +1,4 @@
-//! Backs a site up, and later restores it by hand, as backup.md says. The backups are kept in memory.
+//! Backs a site up, and restores it by hand, as backup.md says. The backups are kept in memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
@@ -18,19 +18,24 @@ use izar_state::ReplicatedState;
 use izar_state::cluster::histories;
 use izar_state::cluster::last_backup::LastBackup;
 use izar_state::command::Command;
-use izar_state::fixture::name;
-use izar_state::sites::PartnerSiteCommand;
 
 use super::pause;
 use crate::controller::Controller;
 use crate::kernel::disk::Image;
 use crate::kernel::{self, Exit};
-use crate::ledger::{Restore, ledger};
+use crate::ledger::Salvage;
 use crate::trace::{self, fail, tell};
 use crate::world::{CONFIG, SITE_NAMES, ServerId, World};
 
 pub const INTERRUPTED: &str = "a restore is interrupted";
 const LIST: &str = "newest.izarerased";
+
+/// A backup, and the newest list of erasures.
+pub struct Backups {
+    pub kept: Salvage,
+    bytes: Vec<u8>,
+    erasures: Vec<u8>,
+}
 
 struct Backup {
     began: Duration,
@@ -38,7 +43,7 @@ struct Backup {
     erasures: Vec<u8>,
 }
 
-pub fn back_up_and_restore(world: &World, site: usize) {
+pub fn back_up(world: &World, site: usize) -> Backups {
     let site_name = SITE_NAMES[site];
     let take = || {
         let backup = world.insist(site, take);
@@ -51,49 +56,32 @@ pub fn back_up_and_restore(world: &World, site: usize) {
     let later = rand::random_bool(0.7).then(take);
     let newest = later.as_ref().unwrap_or(&backup);
 
-    let _maintenance = world.maintenance.lock();
-    tell(format_args!(
-        "the operator stops site {site_name}, and restores its first backup"
-    ));
-    for id in world.those(|server| server.site == site) {
-        world.with(id, |server| {
-            server.is_enabled = false;
-            server.snapshot = None;
-            server.replace_data(&Image::default());
-        });
+    Backups {
+        kept: Salvage {
+            backup_began: backup.began,
+            list_began: newest.began,
+        },
+        erasures: newest.erasures.clone(),
+        bytes: backup.bytes,
     }
-    ledger().restore = Some(Restore {
-        site,
-        backup_began: backup.began,
-        list_began: newest.began,
-        at: kernel::now(),
-    });
-    if world.sites().len() == 2 && rand::random_bool(0.3) {
-        world.insist(1 - site, async move |controller| {
-            let command = PartnerSiteCommand::DeclareLost(name(site_name));
-            controller
-                .administer("declare a site lost".into(), Command::Sites(command))
-                .await
-        });
-    }
+}
 
-    let beside = Arc::new(BTreeMap::from([(LIST, newest.erasures.clone())]));
+/// Fills the empty disks of a site that is switched off.
+pub fn restore_site(world: &World, site: usize, backups: &Backups) {
+    tell(format_args!(
+        "the operator restores the first backup of site {}",
+        SITE_NAMES[site]
+    ));
+    let beside = Arc::new(BTreeMap::from([(LIST, backups.erasures.clone())]));
     for id in world.members(site) {
         world.list_members(id);
         world.write_config(id);
-        while !run_restore(world, id, backup.bytes.clone(), beside.clone()) {
+        while !run_restore(world, id, backups.bytes.clone(), beside.clone()) {
             trace::count(INTERRUPTED);
             world.with(id, |server| server.replace_data(&Image::default()));
             pause(Duration::from_secs(1));
         }
     }
-    for id in world.members(site) {
-        world.with(id, |server| {
-            server.is_enabled = true;
-            server.is_whole = true;
-        });
-    }
-    tell(format_args!("the operator starts site {site_name}"));
 }
 
 /// Does what `izar backup` has a controller do.

@@ -592,6 +592,18 @@ static ALERT_RULE_DEFINITIONS: &[AlertRuleDefinition] = &[
         },
     },
     AlertRuleDefinition {
+        name: "IzarSiteCannotCarryOn",
+        severity: AlertSeverity::Warning,
+        title: ["A site could not carry on alone", "有站点无法独立运行"],
+        advice: [
+            "Run `izar sites`. Give the site what it lacks, or accept that with `izar sites accept`.",
+            "执行 `izar sites`；为该站点补齐缺项，或用 `izar sites accept` 接受该缺项。",
+        ],
+        check: |inputs, _, findings| {
+            site_alarm(ControllerAlarm::SiteNotSelfSufficient, inputs, findings)
+        },
+    },
+    AlertRuleDefinition {
         name: "IzarBackupsForeign",
         severity: AlertSeverity::Warning,
         title: [

@@ -70,6 +70,7 @@ impl World {
                 connected: true,
                 declared_lost: false,
                 catching_up: false,
+                joining: false,
                 synchronous: true,
                 outgoing: ReplicationBacklog::default(),
                 incoming: None,
@@ -318,6 +319,9 @@ const FAULTS: &[(&str, Fault)] = &[
     }),
     ("PartnerLifeUnconfirmed east", |w| {
         w.raise(ControllerAlarm::PartnerLifeUnconfirmed)
+    }),
+    ("SiteCannotCarryOn east", |w| {
+        w.raise(ControllerAlarm::SiteNotSelfSufficient)
     }),
     ("BackupsForeign east", |w| {
         w.raise(ControllerAlarm::ForeignBackups)

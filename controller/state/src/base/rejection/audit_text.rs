@@ -160,6 +160,8 @@ fn of_cross_site(rejection: &CrossSiteRejection) -> String {
         CrossSiteRejection::NoRights => "this site has too little of the quota left".into(),
         CrossSiteRejection::CatchingUp => "this site was restored or has just joined, and is waiting for the other site's data; use the other site".into(),
         CrossSiteRejection::Unacknowledged => "strict replication is required, and the other site is not acknowledging records".into(),
+        CrossSiteRejection::CannotLeave => "this site cannot leave now, because one of the sites is leaving, returning or absent".into(),
+        CrossSiteRejection::Retired(id) => format!("site {id} is retired and cannot return; destroy its disks. A new site needs another name"),
     }
 }
 

@@ -34,6 +34,14 @@ struct DeploymentSettingValue<'a> {
 }
 
 impl VersionedSetting {
+    /// The models of a deployment that is not removed.
+    pub(super) fn deployed_revisions(&self) -> Vec<Hash> {
+        if self.is_tombstone() {
+            return Vec::new();
+        }
+        self.setting.revisions()
+    }
+
     /// Gives each field of a deployment, or each option, a version of its own.
     pub(super) fn make_per_field(&mut self) {
         if let SiteSyncedSettingValue::Deployment(_, Some(deployment)) = &self.setting {

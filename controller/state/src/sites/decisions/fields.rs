@@ -95,6 +95,27 @@ impl FieldVersionMap {
             .unwrap_or_default()
     }
 
+    pub fn earliest_version(&self) -> Option<Hlc> {
+        self.0.values().map(|stamp| stamp.version.time).min()
+    }
+
+    /// The values that were chosen for `setting`, and that it would lose if `kept` replaced it.
+    pub fn losses(
+        &self,
+        setting: &mut SiteSyncedSettingValue,
+        kept: &SiteSyncedSettingValue,
+    ) -> Vec<MergeConflict> {
+        let mut conflicts = Vec::new();
+        visit_field_pairs(setting, kept, &mut |field, pair| {
+            if pair.differs() && self.0.contains_key(field) && field != API_KEY_CREDENTIAL_FIELD {
+                let [lost, kept] = pair.values();
+                let field = field.to_owned();
+                conflicts.push(MergeConflict { field, kept, lost });
+            }
+        });
+        conflicts
+    }
+
     /// Replaces the only field with several that have its version.
     pub fn expand_to_fields(&mut self, fields: &[&str]) {
         if let Some((_, stamp)) = self.0.pop_first() {
@@ -314,6 +335,10 @@ fn visit_field_pairs(
             SiteSyncedSettingValue::DisplayName(_, ours),
             SiteSyncedSettingValue::DisplayName(_, theirs),
         ) => visit("display_name", &mut (ours, theirs)),
+        (
+            SiteSyncedSettingValue::AcceptedLack(_, ours),
+            SiteSyncedSettingValue::AcceptedLack(_, theirs),
+        ) => visit("accepted", &mut (ours, theirs)),
         (SiteSyncedSettingValue::Hold(_, ours), SiteSyncedSettingValue::Hold(_, theirs)) => {
             visit("hold", &mut (ours, theirs))
         }
@@ -336,6 +361,7 @@ fn visit_field_pairs(
             | SiteSyncedSettingValue::Provider(..)
             | SiteSyncedSettingValue::Route(..)
             | SiteSyncedSettingValue::DisplayName(..)
+            | SiteSyncedSettingValue::AcceptedLack(..)
             | SiteSyncedSettingValue::DeploymentFields { .. }
             | SiteSyncedSettingValue::OptionFields(..),
             _,

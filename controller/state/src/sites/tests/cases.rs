@@ -12,9 +12,11 @@ use crate::base::head;
 use crate::base::names::{SettingId, TurnConversationLink};
 use crate::cluster::master_keys::ResealedSecret;
 use crate::fixture::{deployment, limit_answers, manifest, name};
+use crate::sites::PartnerReplicationMode;
 
 #[test]
-fn the_survivor_has_the_whole_quota_from_the_next_day_until_the_day_after_the_return() {
+fn below_level_5_the_survivor_has_the_whole_quota_from_the_next_day_until_the_day_after_the_return()
+{
     let world = &mut World::new(0).unwrap();
     world.lose(1);
     assert_eq!(world.spend(0), 5);
@@ -36,12 +38,12 @@ fn a_site_that_serves_although_declared_lost_adds_its_share_and_both_report_it()
         world
             .sites
             .iter()
-            .all(|site| site.state.overdrawn_accounts(CalendarDay(0)).len() == 1)
+            .all(|site| site.state.quota_overdrafts(CalendarDay(0)).len() == 1)
     );
 }
 
 #[test]
-fn a_reinstalled_site_has_no_share_on_its_first_day() {
+fn below_level_5_a_reinstalled_site_has_no_share_on_its_first_day() {
     let world = &mut World::new(0).unwrap();
     assert_eq!(world.spend(1), 4);
     world.sites[1] = Site::new("b");
@@ -173,6 +175,23 @@ fn a_late_acknowledgement_does_not_leave_strict_projects_refused() {
     }
     world.settle().unwrap();
     assert!(!world.sites[0].state.partner().unwrap().is_behind);
+}
+
+#[test]
+fn a_strict_turn_that_ends_while_the_partner_is_behind_is_shipped_at_once() {
+    let world = &mut World::new(0).unwrap();
+    let mut opening = world.opening(0, "brief");
+    opening.admission_terms.replicated = PartnerReplicationMode::Strict;
+    assert!(world.begin(0, opening, Command::OpenTurn));
+    world.order(
+        0,
+        PartnerSiteCommand::StopWaiting(izar_common::id::TurnId(1)),
+    );
+
+    world.end_turn(0);
+    let site = &world.sites[0];
+    assert!(site.state.partner().unwrap().is_behind);
+    assert!(site.has_woken_link && site.state.is_trail_awaited());
 }
 
 #[test]

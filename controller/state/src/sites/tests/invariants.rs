@@ -1,4 +1,4 @@
-//! The six invariants in `docs/sites.md`, and that a change wins against the value that it replaced.
+//! The invariants in `docs/sites.md` that hold at every step, and that a change wins against the value that it replaced.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,6 @@ use rand::prelude::*;
 
 use super::World;
 use super::site::Site;
-use super::users::QUOTA;
 use crate::access::keys::{ApiKeyCredential, ApiKeyStatus};
 use crate::base::names::{CalendarDay, CrossSiteRowId};
 use crate::base::text::SealedTextId;
@@ -33,7 +32,7 @@ pub enum Fact {
 }
 
 impl Fact {
-    fn check(
+    pub fn check(
         &self,
         Site {
             state,
@@ -120,18 +119,7 @@ impl World {
             facts.try_for_each(|fact| fact.check(site))?;
         }
 
-        // After a restore or a loss, shares depend on which day it is.
-        let depends_on_clock = self.has_restores
-            || self
-                .sites
-                .iter()
-                .any(|site| site.state.losses().next().is_some());
-        if !(self.has_wrong_clocks && depends_on_clock) {
-            ensure!(
-                self.calls.values().all(|calls| *calls <= QUOTA),
-                "the quota was exceeded"
-            );
-        }
+        self.check_quota()?;
         if !self.has_wrong_clocks && !self.has_restores {
             (0..2).try_for_each(|at| self.check_lag(at))?;
         }

@@ -25,6 +25,8 @@ pub struct Site {
     /// What it has done but not reported as replicated, with the last audit record at that time.
     pub unconfirmed: Vec<(Fact, u64)>,
     pub running: Vec<TurnOpening>,
+    /// Whether its last command woke the link to the partner.
+    pub has_woken_link: bool,
     backups: Vec<Disk>,
 }
 
@@ -54,6 +56,7 @@ impl Site {
             ahead_ms: 0,
             unconfirmed: Vec::new(),
             running: Vec::new(),
+            has_woken_link: false,
             backups: Vec::new(),
         }
     }
@@ -76,6 +79,7 @@ impl Site {
             commands: vec![command],
         };
         let mut applied = self.state.apply(index, &batch);
+        self.has_woken_link = applied.wakes_partner_link;
         for change in applied.changes {
             match change.value {
                 Some(value) => self.disk.rows.insert(change.key, value),
@@ -114,6 +118,10 @@ impl Site {
 
     pub fn back_up(&mut self) {
         self.backups.push(self.disk.clone());
+    }
+
+    pub fn forget_backups(&mut self) {
+        self.backups.clear();
     }
 
     pub fn restore(&mut self, random: &mut SmallRng, partner: &SiteId) {

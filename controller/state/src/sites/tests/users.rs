@@ -399,8 +399,9 @@ impl World {
         }
         let is_new = !was_recorded && is_recorded(self);
         if is_new {
-            *self.calls.entry(opening.admission_terms.day).or_default() +=
-                u64::from(opening.project.as_str() == "quota");
+            if opening.project.as_str() == "quota" {
+                self.note_call(at, opening.admission_terms.day);
+            }
             self.sites[at].running.push(opening);
         }
         is_new

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use libc::{clockid_t, pthread_attr_t, pthread_t, sched_param, timespec};
-use rand::RngCore;
+use rand::Rng;
 
 use super::to_c;
 use crate::kernel::threads::{self, Unborn, Wait};
