@@ -22,7 +22,7 @@ use izar_client::generator::schedule::ArrivalDistribution;
 use izar_client::generator::{canned_server, cpu};
 use izar_client::http::ServerEndpoint;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::duration::parse_fractional_seconds;

@@ -1,5 +1,5 @@
 //! `izar support-bundle`: one archive with everything that helps to diagnose a cluster remotely.
-//! `docs/support-bundle.md` lists its contents for whoever approves sending it.
+//! `docs/operating.md` lists its contents for whoever approves sending it.
 //!
 //! Izar's own sources hold no prompt, answer or key. External engines may quote requests, and a person may put a
 //! secret into a configuration, so `archive` removes both. A bundle is usually made when something is broken, so a

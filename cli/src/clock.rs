@@ -4,7 +4,7 @@ use clap::Subcommand;
 use izar_admin_types::clock::{MAX_COUNTED_CONVERSATIONS, RetentionClockStatus};
 use serde_json::json;
 
-use crate::erase::{self, ConfirmationArgs};
+use crate::erase::{self, ConfirmationArgs, Recoverable};
 use crate::{GlobalArgs, show};
 
 const CONFIRM_CLOCK_PATH: &str = "/v1/clock/confirm";
@@ -39,7 +39,7 @@ pub async fn run(command: Option<ClockCommand>, globals: &GlobalArgs) -> anyhow:
     if confirmation.is_needed(globals.json) {
         let preview: RetentionClockStatus = admin.post(CONFIRM_CLOCK_PATH, &request(true)).await?;
         if preview.expiring_conversations > 0 || preview.expiring_audit_records > 0 {
-            erase::confirm(&describe_expiring(&preview)).await?;
+            erase::confirm(&describe_expiring(&preview), Recoverable::Nothing).await?;
         }
     }
     let clock: RetentionClockStatus = admin.post(CONFIRM_CLOCK_PATH, &request(false)).await?;

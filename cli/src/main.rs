@@ -46,6 +46,7 @@ mod objects;
 mod period;
 mod pki;
 mod policy;
+mod project_restore;
 mod providers;
 mod restore;
 mod routes;
@@ -61,7 +62,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use izar_documents::reader;
 use izar_terminal::{printable, show};
@@ -80,7 +81,7 @@ struct CommandLineArgs {
 
 #[derive(Debug, Subcommand)]
 enum TopLevelCommand {
-    /// Show the state of this controller, its deployments and its agents
+    /// Say whether all is well, and show this controller, its deployments and its agents
     Status,
     /// Watch the site live, and cordon or drain agents
     Top,
@@ -236,13 +237,26 @@ fn build_cli() -> clap::Command {
 }
 
 fn parse_args(words: impl Iterator<Item = OsString>) -> Result<CommandLineArgs, clap::Error> {
-    let matches = build_cli().try_get_matches_from(words)?;
+    let matches = build_cli()
+        .try_get_matches_from(words)
+        .map_err(suggest_models_command)?;
     let mut arguments = CommandLineArgs::from_arg_matches(&matches)?;
     arguments.globals.read_credential_flags(&matches);
     match find_conflict(&arguments) {
         Some(message) => Err(build_cli().error(ErrorKind::ArgumentConflict, message)),
         None => Ok(arguments),
     }
+}
+
+/// Other tools have these commands at the top level.
+fn suggest_models_command(mut error: clap::Error) -> clap::Error {
+    if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
+        && matches!(name.as_str(), "deploy" | "pull")
+    {
+        let command = ContextValue::String(format!("izar models {name}"));
+        error.insert(ContextKind::SuggestedSubcommand, command);
+    }
+    error
 }
 
 /// Finds conflicting options that clap misses: it does not compare those before a command with those after it.
@@ -386,6 +400,15 @@ mod tests {
         all.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(all, grouped);
+    }
+
+    #[test]
+    fn deploy_and_pull_lead_to_the_models_command() {
+        for name in ["deploy", "pull"] {
+            let error = parse_args(["izar", name, "a/b"].into_iter().map(Into::into)).unwrap_err();
+            let text = error.to_string();
+            assert!(text.contains(&format!("izar models {name}")), "{text}");
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `izar models`: registered models and their deployments.
 
+mod calling;
 mod check;
 mod compare;
 mod deploy;
@@ -7,17 +8,22 @@ mod evaluation;
 pub mod import;
 pub mod knowledge_bases;
 mod logs;
+mod origins;
 mod plan;
+mod planned_pull;
 mod prune;
 mod pull;
 mod scaling;
+mod source;
 mod wait;
 
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
-use izar_admin_types::{DeploymentList, ModelList, ModelView, SamplingDefaultsView};
+use izar_admin_types::{
+    DeploymentList, DeploymentView, ModelList, ModelView, SamplingDefaultsView,
+};
 use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::wire::agent::WorkerThreadAllotment;
 use serde_json::{Value, json};
@@ -34,8 +40,8 @@ pub enum ModelsCommand {
     Import(import::ModelImportArgs),
     /// Calculate what fits on which GPUs, with how much context and how many requests
     Plan(plan::ModelPlanArgs),
-    /// Deploy a model, or change a deployment; options that are not given stay unchanged
-    Deploy(deploy::DeployArgs),
+    /// Deploy a model, pulling it if necessary, or change a deployment; options that are not given stay unchanged
+    Deploy(Box<deploy::DeployArgs>),
     /// Change only the number of replicas of a deployment, or its minimum if it scales with the load
     Scale {
         /// Name of the deployment
@@ -109,7 +115,7 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
         ModelsCommand::Import(options) => import::run(&options, globals).await,
         ModelsCommand::Prune => prune::run(globals).await,
         ModelsCommand::Plan(plan_args) => plan::run(&plan_args, globals).await,
-        ModelsCommand::Deploy(deploy_args) => deploy::run(&deploy_args, globals).await,
+        ModelsCommand::Deploy(deploy_args) => Box::pin(deploy::run(&deploy_args, globals)).await,
         ModelsCommand::Scale { name, replicas } => deploy::scale(&name, replicas, globals).await,
         ModelsCommand::Set {
             name,
@@ -280,13 +286,23 @@ fn format_threads(threads: Option<WorkerThreadAllotment>) -> String {
     }
 }
 
+/// `1 of 2`. A worker with old settings counts until its replacement is ready, because it answers requests.
+fn format_ready(deployment: &DeploymentView) -> String {
+    let outdated = deployment.serving_outdated();
+    format!(
+        "{} of {}{}",
+        deployment.ready + outdated,
+        deployment.desired_replicas(),
+        show::outdated_note(outdated)
+    )
+}
+
 fn format_deployments(deployments: &DeploymentList) -> String {
     let mut rows = Vec::new();
     for deployment in &deployments.deployments {
         let readiness = format!(
-            "{} of {}{}",
-            deployment.ready,
-            deployment.desired_replicas(),
+            "{}{}",
+            format_ready(deployment),
             deploy::describe_site_limit(&deployment.constraints.sites)
         );
         let kv_cache = match deployment.cache_bytes {
@@ -300,6 +316,10 @@ fn format_deployments(deployments: &DeploymentList) -> String {
         };
         let draft = deployment.draft.as_ref();
         let draft = draft.map_or_else(String::new, |draft| format!(", draft {draft}"));
+        let weights = match deployment.rounding {
+            Some(rounding) => format!("{}, {rounding} rounding", deployment.quant),
+            None => deployment.quant.to_string(),
+        };
         let setup = match deployment.engine {
             Some(_) => format!(
                 "{}, batches of {}",
@@ -307,8 +327,8 @@ fn format_deployments(deployments: &DeploymentList) -> String {
                 deployment.max_batch
             ),
             None => format!(
-                "{}{split}: {}, {} kernels, {kv_cache}, batches of {}{draft}",
-                deployment.device, deployment.quant, deployment.kernels, deployment.max_batch
+                "{}{split}: {weights}, {} kernels, {kv_cache}, batches of {}{draft}",
+                deployment.device, deployment.kernels, deployment.max_batch
             ),
         };
         rows.push(vec![
@@ -336,7 +356,7 @@ fn format_deployments(deployments: &DeploymentList) -> String {
                 Some(numerics) if worker.detail.is_empty() => {
                     format!("numerics {numerics}{}", format_threads(worker.threads))
                 }
-                _ => worker.detail.clone(),
+                _ => detail_after(&location, &worker.detail).to_owned(),
             };
             let revision = if worker.revision == deployment.revision {
                 String::new()
@@ -413,6 +433,14 @@ fn format_deployments(deployments: &DeploymentList) -> String {
     show::table(&["DEPLOYMENT", "REVISION", "READY", "DETAIL"], &rows)
 }
 
+/// A worker's detail, without the "loading" that the column before it ends with.
+fn detail_after<'a>(location: &str, detail: &'a str) -> &'a str {
+    detail
+        .strip_prefix("loading ")
+        .filter(|_| location.ends_with(": loading"))
+        .unwrap_or(detail)
+}
+
 /// Replaces this process with `izar-agent inspect`, because only the agent reads weights.
 async fn inspect(admin: &AdminClient, path: PathBuf, json: bool) -> anyhow::Result<()> {
     use std::os::unix::process::CommandExt;
@@ -429,4 +457,18 @@ async fn inspect(admin: &AdminClient, path: PathBuf, json: bool) -> anyhow::Resu
         command.arg("--json");
     }
     Err(command.exec()).with_context(|| format!("run {}", program.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::detail_after;
+
+    #[test]
+    fn a_loading_worker_says_loading_once() {
+        let step = "loading the n-gram tables: 0 of 378 MiB";
+        let rest = "the n-gram tables: 0 of 378 MiB";
+        assert_eq!(detail_after("on a1: loading", step), rest);
+        assert_eq!(detail_after("on a1: loading, outdated", step), step);
+        assert_eq!(detail_after("on a1: loading", "calibrating"), "calibrating");
+    }
 }

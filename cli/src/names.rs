@@ -1,5 +1,6 @@
 //! Notices mistyped names: in a refusal, in something new, and in a search that finds nothing.
 
+mod kinds;
 mod listing;
 mod similar;
 
@@ -12,7 +13,7 @@ pub use similar::did_you_mean;
 
 /// The words before an unknown name in a controller's refusal, and what the name may stand for. Refusals
 /// have only a text, and reading it also works with older controllers.
-const UNKNOWN_RESOURCE_ERROR_PATTERNS: [(&str, &[ResourceKind]); 14] = [
+const UNKNOWN_RESOURCE_ERROR_PATTERNS: [(&str, &[ResourceKind]); 15] = [
     (
         "model: there is no ",
         &[ResourceKind::MODEL, ResourceKind::DEPLOYMENT],
@@ -24,6 +25,7 @@ const UNKNOWN_RESOURCE_ERROR_PATTERNS: [(&str, &[ResourceKind]); 14] = [
         "there is no deployment ",
         &[ResourceKind::DEPLOYMENT, ResourceKind::ALIAS],
     ),
+    ("has no weighted target ", &[ResourceKind::DEPLOYMENT]),
     ("there is no key ", &[ResourceKind::API_KEY]),
     ("there is no legal hold ", &[ResourceKind::LEGAL_HOLD]),
     ("there is no route ", &[ResourceKind::ROUTE]),
@@ -38,9 +40,12 @@ const UNKNOWN_RESOURCE_ERROR_PATTERNS: [(&str, &[ResourceKind]); 14] = [
     ("has no permission for ", &[ResourceKind::PROVIDER]),
 ];
 
-/// Adds "did you mean" to an error about an unknown name.
+/// Adds "did you mean" to an error about an unknown name, or says what else the name stands for.
 pub async fn with_hint(error: anyhow::Error, globals: &GlobalArgs) -> anyhow::Error {
     let refusal = error.root_cause().to_string();
+    if let Some(explanation) = kinds::explain(&refusal, globals).await {
+        return anyhow!(explanation);
+    }
     let unknown_names = UNKNOWN_RESOURCE_ERROR_PATTERNS
         .iter()
         .filter_map(|(words, kinds)| {

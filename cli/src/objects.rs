@@ -8,7 +8,7 @@ use crate::{GlobalArgs, show};
 pub const VERSIONED_BUCKET_WARNING: &str =
     "the bucket keeps old versions, so erased data remains there";
 pub const VERSIONED_BUCKET_ADVICE: &str =
-    "suspend its versioning, and delete the old versions; see docs/object-store.md";
+    "suspend its versioning, and delete the old versions; see docs/backup.md#object-store";
 
 #[derive(Debug, Subcommand)]
 pub enum ObjectStoreCommand {

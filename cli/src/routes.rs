@@ -62,9 +62,10 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
             targets,
             fallback,
         } => {
+            check_name_is_no_target(&name)?;
             let targets = match &targets[..] {
                 [only] if !only.contains('=') => vec![RouteTarget {
-                    deployment: only.parse()?,
+                    deployment: parse_target(only)?,
                     weight: 1,
                 }],
                 weighted => parse_weighted_targets(weighted)?,
@@ -81,6 +82,7 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
             (route, outcome)
         }
         RoutesCommand::Weights { name, targets } => {
+            check_name_is_no_target(&name)?;
             let mut weights = BTreeMap::new();
             for RouteTarget { deployment, weight } in parse_weighted_targets(&targets)? {
                 ensure!(
@@ -98,6 +100,18 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
     })
 }
 
+fn check_name_is_no_target(name: &str) -> anyhow::Result<()> {
+    ensure!(
+        !name.contains('='),
+        "the route's name is missing before {name}; write it first, as in: chat prod=90 next=10"
+    );
+    Ok(())
+}
+
+fn parse_target(name: &str) -> anyhow::Result<DeploymentId> {
+    DeploymentId::new(name).context("a target of the route")
+}
+
 fn parse_weighted_targets(targets: &[String]) -> anyhow::Result<Vec<RouteTarget>> {
     let parse = |text: &String| {
         let parts = text.split_once('=');
@@ -106,7 +120,7 @@ fn parse_weighted_targets(targets: &[String]) -> anyhow::Result<Vec<RouteTarget>
             format!("{text:?} is not a target with a weight; write NAME=NUMBER with a whole number, as in prod=90 next=10")
         })?;
         anyhow::Ok(RouteTarget {
-            deployment: name.parse()?,
+            deployment: parse_target(name)?,
             weight,
         })
     };

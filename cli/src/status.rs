@@ -1,14 +1,64 @@
-//! `izar status`: the state of the cluster, as one controller sees it.
+//! `izar status`: the state of the cluster, as one controller sees it. A verdict comes first, then the details.
 
+mod verdict;
+
+use std::time::Duration;
+
+use anyhow::Context;
+use izar_admin_types::overview::DashboardOverview;
 use izar_admin_types::{
-    AnswerCacheStats, ControllerStatus, MAX_RAFT_TERMS_PER_SITE_LIFE, RAFT_INDEXES_PER_SITE_LIFE,
+    AnswerCacheStats, ControllerStatus, DeploymentList, MAX_RAFT_TERMS_PER_SITE_LIFE,
+    RAFT_INDEXES_PER_SITE_LIFE,
 };
+use izar_client::admin::AdminClient;
+use izar_dev::discovery;
 
 use crate::{GlobalArgs, show};
+use verdict::SiteHealth;
+
+/// A struggling controller must not hold back the details that it has already sent.
+const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
-    let status: ControllerStatus = globals.admin().get("/v1/status").await?;
-    show::print(globals.json, &status, format_status)
+    let admin = globals.admin();
+    let status: ControllerStatus = admin.get("/v1/status").await?;
+    if globals.json {
+        return show::print(true, &status, format_status);
+    }
+    let mut site = fetch_site_health(&admin, &status).await;
+    if let Ok(site) = &mut site
+        && status.last_backup.is_none()
+        && admin
+            .socket()
+            .and_then(discovery::find_cluster_at)
+            .is_some()
+    {
+        site.excuse_missing_backup();
+    }
+    let verdict = verdict::format_verdict(&status, &site);
+    show::write(&format!("{verdict}\n{}", format_status(&status)))
+}
+
+/// Like the status, the overview needs no quorum and no particular role.
+async fn fetch_site_health(
+    admin: &AdminClient,
+    status: &ControllerStatus,
+) -> anyhow::Result<SiteHealth> {
+    let request = admin.get::<DashboardOverview>("/v1/overview");
+    let overview = tokio::time::timeout(OVERVIEW_TIMEOUT, request).await;
+    let mut site = SiteHealth::from(overview.context("the controller is too slow")??);
+    if status
+        .deployments
+        .iter()
+        .any(|one| one.serving() < one.wanted)
+    {
+        let request = admin.get::<DeploymentList>("/v1/deployments?stale=true");
+        // Without the list, replicas that start are called missing.
+        if let Ok(Ok(list)) = tokio::time::timeout(OVERVIEW_TIMEOUT, request).await {
+            site.note_starting(&list.deployments);
+        }
+    }
+    Ok(site)
 }
 
 fn format_status(status: &ControllerStatus) -> String {
@@ -40,6 +90,15 @@ fn format_status(status: &ControllerStatus) -> String {
     if status.draining {
         out += "; DRAINING: clients move to other controllers (izar undrain cancels it)";
     }
+    if status.is_leaving {
+        out += "; OUT OF SERVICE: this site makes a planned stop (see izar sites)";
+    }
+    if status.is_retired {
+        out += "; RETIRED: this site refuses requests (switch it off, and destroy its disks)";
+    }
+    if status.retired_site_answers {
+        out += "; the retired site still runs (switch it off, and destroy its disks)";
+    }
     out += &match &status.last_backup {
         Some(backup) => format!("; last backup {}", show::time(backup.taken_ms)),
         None => "; no backup yet".to_owned(),
@@ -67,7 +126,8 @@ fn format_status(status: &ControllerStatus) -> String {
                 deployment.name.to_string(),
                 show::short_hash(&deployment.revision),
                 deployment.wanted.to_string(),
-                deployment.ready.to_string(),
+                deployment.serving().to_string()
+                    + &show::outdated_note(deployment.serving_outdated),
             ]
         })
         .collect();

@@ -18,7 +18,7 @@ use crate::backup::download;
 use crate::backup::progress::TransferProgress;
 use crate::duration::{MS_PER_HOUR, parse_units};
 use crate::names::ResourceKind;
-use crate::{GlobalArgs, erase, policy, show};
+use crate::{GlobalArgs, erase, policy, project_restore, show};
 
 /// The values of `--replicated`, in the order of `PartnerReplicationMode`.
 const REPLICATION_MODE_NAMES: [&str; 3] = ["async", "available", "strict"];
@@ -155,6 +155,9 @@ pub enum ProjectsCommand {
         #[command(flatten)]
         consent: erase::ConfirmationArgs,
     },
+    /// List a project's deleted files, knowledge bases and adapters that a backup has, and bring them back under new
+    /// ids; needs the security and audit roles
+    Restore(project_restore::ProjectRestoreArgs),
     /// List projects
     List,
 }
@@ -223,7 +226,14 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
             consent: confirmation,
         } => {
             let path = |dry_run| format!("/v1/tenants/{name}/contexts?dry_run={dry_run}");
-            erase::run(path, dry_run, confirmation, globals).await
+            erase::run(
+                path,
+                dry_run,
+                confirmation,
+                erase::Recoverable::Nothing,
+                globals,
+            )
+            .await
         }
         TenantsCommand::Remove { name } => remove("tenant", &name, globals).await,
         TenantsCommand::List => {
@@ -415,8 +425,16 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
                     percent_encode(&name)
                 )
             };
-            erase::run(path, dry_run, confirmation, globals).await
+            erase::run(
+                path,
+                dry_run,
+                confirmation,
+                erase::Recoverable::Items,
+                globals,
+            )
+            .await
         }
+        ProjectsCommand::Restore(args) => project_restore::run(args, globals).await,
         ProjectsCommand::Remove { name } => remove("project", &name, globals).await,
         ProjectsCommand::List => {
             let projects: ProjectList = globals

@@ -50,7 +50,7 @@ enum TuneCommand {
         /// Id of the job, from `izar tune list`
         job: String,
     },
-    /// Erase an adapter for good, together with its job and its training and validation files
+    /// Erase an adapter, together with its job and its training and validation files
     Remove {
         /// Name of the adapter, or id of a job that failed or was cancelled
         adapter: String,
@@ -166,8 +166,8 @@ pub async fn run(args: TuneArgs, globals: &crate::GlobalArgs) -> anyhow::Result<
             if let Some(job) = jobs.iter().find(|job| job["id"] == adapter) {
                 check_removable(job, &jobs, keep_data)?;
                 if confirmation.is_needed(as_json) {
-                    erase::confirm(&format!("{adapter} with its training and validation files"))
-                        .await?;
+                    let description = format!("{adapter} with its training and validation files");
+                    erase::confirm(&description, erase::Recoverable::Items).await?;
                 }
                 remove_files(&api, job, &jobs).await?;
                 let deleted = json!({"id": adapter, "object": job["object"], "deleted": true});
@@ -179,7 +179,8 @@ pub async fn run(args: TuneArgs, globals: &crate::GlobalArgs) -> anyhow::Result<
                 } else {
                     ", and its training and validation files unless another job uses them"
                 };
-                erase::confirm(&format!("{adapter} with its job{data}")).await?;
+                let description = format!("{adapter} with its job{data}");
+                erase::confirm(&description, erase::Recoverable::Items).await?;
             }
             let deleted = api.delete(&format!("/v1/models/{adapter}")).await?;
             let job = jobs.iter().find(|job| job["fine_tuned_model"] == adapter);

@@ -246,6 +246,7 @@ pub async fn run_contexts(
                 |dry_run| path(&project, query(dry_run)),
                 dry_run,
                 confirmation,
+                erase::Recoverable::Nothing,
                 globals,
             )
             .await

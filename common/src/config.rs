@@ -4,10 +4,14 @@
 //! silent default. A key file may be given as `credential:NAME`, which refers to a systemd
 //! credential. No setting comes from the environment.
 
+pub mod overlay;
+
+use std::io::Read;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
+use toml::de::{DeTable, DeValue};
 
 /// The largest configuration file. Real ones have some hundred lines; a larger file is probably the
 /// wrong one.
@@ -45,18 +49,30 @@ fn key_prefix(key: &str) -> String {
 /// Reads a configuration file.
 pub fn load<T: DeserializeOwned>(path: impl AsRef<Path>) -> Result<T, Error> {
     let path = path.as_ref();
+    parse(path, &read_text(path)?)
+}
+
+/// Reads a file or a pipe, without its byte order mark.
+fn read_text(path: &Path) -> Result<String, Error> {
     let read = |source| Error::Read {
         path: path.to_owned(),
         source,
     };
-    let bytes = std::fs::metadata(path).map_err(read)?.len();
+    let file = std::fs::File::open(path).map_err(read)?;
+    let mut bytes = file.metadata().map_err(read)?.len();
+    let mut text = String::new();
+    if bytes <= MAX_CONFIG_FILE_BYTES {
+        // A pipe has no length.
+        let mut limited = file.take(MAX_CONFIG_FILE_BYTES + 1);
+        bytes = limited.read_to_string(&mut text).map_err(read)? as u64;
+    }
     if bytes > MAX_CONFIG_FILE_BYTES {
         return Err(Error::TooLarge {
             path: path.to_owned(),
             bytes,
         });
     }
-    parse(path, &std::fs::read_to_string(path).map_err(read)?)
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Reads a configuration from `text`; errors call it `path`.
@@ -111,12 +127,39 @@ fn line_and_column(text: &str, offset: usize) -> (usize, usize) {
     )
 }
 
-/// Names the key at a span, with its table: `tls.ca`.
-///
-/// The parser's error has no path, so this searches the lines; good enough for files that people
-/// write.
+/// Names the key at a span, with its table: `tls.ca`. The parser's error has no path.
 fn key_at(text: &str, span: Range<usize>) -> String {
-    let (line, _) = line_and_column(text, span.start);
+    let Ok(document) = DeTable::parse(text) else {
+        return key_on_line(text, span.start);
+    };
+    // Nothing is found for the span of the whole document, which lacks a top-level key.
+    let root = DeValue::Table(document.into_inner());
+    find_key(&root, &span).unwrap_or_default().join(".")
+}
+
+/// The path from `value` to the key or value that has exactly this span.
+fn find_key(value: &DeValue<'_>, span: &Range<usize>) -> Option<Vec<String>> {
+    match value {
+        DeValue::Table(table) => table.iter().find_map(|(key, inner)| {
+            let mut path = vec![key.get_ref().to_string()];
+            if key.span() != *span && inner.span() != *span {
+                path.extend(find_key(inner.get_ref(), span)?);
+            }
+            Some(path)
+        }),
+        DeValue::Array(items) => items.iter().find_map(|item| {
+            if item.span() == *span {
+                return Some(Vec::new());
+            }
+            find_key(item.get_ref(), span)
+        }),
+        _ => None,
+    }
+}
+
+/// Guesses the key at an offset in a text that is not TOML; good enough for files that people write.
+fn key_on_line(text: &str, offset: usize) -> String {
+    let (line, _) = line_and_column(text, offset);
     let lines: Vec<&str> = text.lines().take(line).collect();
     let current_line = lines.last().copied().unwrap_or_default().trim();
     let table = lines
@@ -211,6 +254,21 @@ mod tests {
         check(
             "node = \"n\"\n[tls]\nca = \"x\"\n[[members]]\nid = 1\n[[members]]\nid = \"b\"\n",
             "/etc/izar/c.toml:7:6: `members.id`: invalid type",
+        );
+    }
+
+    #[test]
+    fn a_missing_setting_is_blamed_on_its_table_and_on_no_other_key() {
+        for text in ["node = \"n\"\n", "[tls]\nca = \"x\"\n", ""] {
+            check(text, "/etc/izar/c.toml:1:1: missing field");
+        }
+        check(
+            "node = \"n\"\ntls = {}\n",
+            "/etc/izar/c.toml:2:7: `tls`: missing field `ca`",
+        );
+        check(
+            "members = [\n{ id = 1 },\n{},\n]\n",
+            "/etc/izar/c.toml:3:1: `members`: missing field `id`",
         );
     }
 

@@ -2,9 +2,10 @@
 // Streams one answer of the playground, and shows its model, its thinking, its text, its sources and its speed.
 
 import { Refusal, lines, send, session, withinRate } from "./api.js";
-import { h, patch } from "./dom.js";
+import { button, h, patch } from "./dom.js";
 import { markdown } from "./markdown.js";
 import { omissions } from "./messages.js";
+import { copyButton } from "./parts.js";
 import { sourceList } from "./sources.js";
 import { number, t } from "./text.js";
 
@@ -60,6 +61,12 @@ export class Answer {
     } finally {
       this.#draw();
     }
+  }
+
+  /** Adds the buttons of an answer that has ended. @param {() => void} retry */
+  offerActions(retry) {
+    const again = button(t("Retry"), retry, { class: "small retry" });
+    this.element.append(h("div", { class: "row answered" }, this.text && copyButton(() => this.text), again));
   }
 
   /** @param {Chunk} chunk */

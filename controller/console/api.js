@@ -61,15 +61,16 @@ export function addControllers(all) {
 
 /**
  * Sends a request to the current controller. Throws a Refusal, or whatever `fetch` throws.
- * @param {string} method @param {string} path @param {{body?: Fields, secret?: string, signal: AbortSignal}} options
+ * @param {string} method @param {string} path @param {{body?: Fields | FormData, secret?: string, signal: AbortSignal}} options
  */
 export async function send(method, path, { body, secret = session.secret, signal }) {
+  const isJson = body && !(body instanceof FormData);
   const response = await fetch(origins[0] + path, {
     method,
     signal,
     cache: "no-store",
-    headers: { Authorization: `Bearer ${secret}`, ...(body && { "Content-Type": "application/json" }) },
-    body: body && JSON.stringify(body),
+    headers: { Authorization: `Bearer ${secret}`, ...(isJson && { "Content-Type": "application/json" }) },
+    body: isJson ? JSON.stringify(body) : body,
   });
   if (response.ok) return response;
   const { error } = await response.json().catch(() => ({}));
@@ -91,6 +92,9 @@ export const change = (method, path, body, ms = WRITE_MS) => write(method, `/adm
 export function call(method, path, body, secret = session.projectSecret) {
   return withinRate(() => (method === "GET" ? read(path, secret, WRITE_MS) : write(method, path, body, secret, SLOW_MS)));
 }
+
+/** Asks a model, which may take as long as a recording needs. @param {string} path @param {Fields | FormData} body */
+export const infer = (path, body) => withinRate(() => write("POST", path, body, session.projectSecret, FILE_MS));
 
 /** Reads a file from the ordinary API. @returns {Promise<Blob>} */
 export const download = (path) => withinRate(() => read(path, session.projectSecret, FILE_MS, undefined, "blob"));

@@ -24,7 +24,7 @@ export function attachments() {
     attached = wanted;
     element.replaceChildren(
       ...attached.map((one) =>
-        button([preview(one), " ✕"], () => set(attached.filter((other) => other !== one)), {
+        button([preview(one), " ✕"], () => remove([one]), {
           "aria-label": t("Remove {0}", one.name),
         }),
       ),
@@ -52,7 +52,9 @@ export function attachments() {
   ];
   /** @param {Attachment[]} taken */
   const putBack = (taken) => set([...taken, ...attached]);
-  return { element, paste, take, putBack, pickers };
+  /** @param {Attachment[]} gone */
+  const remove = (gone) => set(attached.filter((one) => !gone.includes(one)));
+  return { element, paste, take, putBack, remove, pickers };
 }
 
 /**

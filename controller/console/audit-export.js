@@ -44,6 +44,9 @@ export async function saveSigned(period) {
       files["manifest.json"] = [line.slice('#{"End":'.length, -1)];
       const entries = Object.entries(files).flatMap(([name, parts]) => entry(name, new Blob(parts)));
       save("izar-audit.tar", [...entries, new Uint8Array(2 * BLOCK)], "application/x-tar");
+      if (note.End.manifest.missing?.length) {
+        throw new Error(t("The export is saved, but this site lacks some records. izar audit verify names them."));
+      }
       return records;
     }
   }

@@ -6,18 +6,31 @@ import { saveSigned } from "./audit-export.js";
 import { differences } from "./differences.js";
 import { button, form, h } from "./dom.js";
 import { saveCsv } from "./export.js";
-import { amount, converted, filled, grid, moment, text } from "./forms.js";
+import { amount, converted, filled, grid, moment, more, text } from "./forms.js";
 import { summary } from "./messages.js";
 import { action, muted, panel, preformatted } from "./parts.js";
 import { localTime, number, t } from "./text.js";
 import { userField } from "./users.js";
-import { table } from "./views.js";
+import { badge, table } from "./views.js";
 
 /** @typedef {Record<string, string>} Query */
 
 /** The most records of one call, and of a CSV file, which the browser holds in memory. */
 const PAGE_LIMIT = 1_000;
 const CSV_LIMIT = 100_000;
+const PAGE_RECORDS = 50;
+
+/** The API cannot leave records out, so the page reads on until it has enough, in calls of this size and number. */
+const SCAN_RECORDS = 500;
+const MAX_SCAN_CALLS = 10;
+const BROWSING_FIELDS = ["since", "until", "limit", "stale"];
+const ROUTINE_EVENTS = ["checkpoint", "envelope", "refusals_counted"];
+/** What the console asks by itself. Reads of texts, exports and backups are never routine. */
+const ROUTINE_CALLS = [
+  /^GET \/admin\/v1\/(?!audit\/(texts|export)|.*backup)/,
+  /^POST \/admin\/v1\/(deployment-plan|download\/plan)$/,
+  /^GET \/v1\/(key|models|usage|files|vector_stores)$/,
+];
 
 /** The events that people look for most. Any other can be typed. */
 const EVENTS = [
@@ -52,18 +65,21 @@ export function audit(state) {
   const time = (/** @type {string} */ label) => converted(moment(label), (ms) => ms && new Date(ms).toISOString());
   const period = { since: time(t("From")), until: time(t("To")) };
   const { site, partner } = state.site;
-  const filters = {
+  const common = {
     ...period,
     event: text(t("Event"), "", { offers: EVENTS }),
     project: text(t("Project")),
     key: text(t("Key id")),
+  };
+  const rare = {
     user: userField(),
     actor: text(t("Administrator"), "", { placeholder: "alice, key-…" }),
     status: text(t("Status"), "", { placeholder: "429, 5xx" }),
     request: text(t("Request id")),
     site: text(t("Site"), "", { offers: partner ? [site, partner.site] : [site] }),
   };
-  const limit = amount(t("Records per page"), 50, { min: 1, max: PAGE_LIMIT });
+  const filters = { ...common, ...rare };
+  const limit = amount(t("Records per page"), PAGE_RECORDS, { min: 1, max: PAGE_LIMIT });
   /** @param {Record<string, Setting>} settings @returns {Query} */
   const queryOf = (settings) => ({ ...filled(settings), stale: `${!state.site.leader}` });
 
@@ -74,10 +90,25 @@ export function audit(state) {
     pages = wanted;
     result.replace();
   }
+  // A search for something must miss nothing, so only browsing leaves out the routine.
+  const isBrowsing = () => Object.keys(pages[0]).every((name) => BROWSING_FIELDS.includes(name));
+  let showsRoutine = false;
+  function routineSwitch() {
+    function toggle() {
+      showsRoutine = !showsRoutine;
+      show(pages.slice(0, 1));
+    }
+    return h(
+      "div",
+      { class: "row" },
+      !showsRoutine && muted(t("Routine reads and checkpoints are hidden.")),
+      button(showsRoutine ? t("Hide routine records") : t("Show all records"), toggle, { class: "small" }),
+    );
+  }
   const result = panel(
-    () => search(pages[pages.length - 1]),
+    () => (isBrowsing() && !showsRoutine ? searchNotable : search)(pages[pages.length - 1]),
     ({ records, before }) => [
-      recordTable(records),
+      recordTable(records, isBrowsing() && routineSwitch()),
       h(
         "div",
         { class: "row toolbar" },
@@ -95,9 +126,10 @@ export function audit(state) {
       state.notify(t("Records exported: {0}", number(await save())));
     });
   const asking = form(
-    { class: "card stack" },
+    { class: "card stack filters" },
     () => show([queryOf({ ...filters, limit })]),
-    grid(filters),
+    grid(common),
+    more(rare, t("More filters")),
     h(
       "div",
       { class: "row" },
@@ -108,7 +140,10 @@ export function audit(state) {
       h("div", { class: "inline" }, limit.element),
     ),
   );
-  return { fixed: [asking, result.element] };
+  // On a phone, the form would push the records off the first screen.
+  const isPhone = matchMedia("(max-width: 760px)").matches;
+  const folded = isPhone && h("details", { class: "toolbar" }, h("summary", null, t("Search and export")), asking);
+  return { fixed: [folded || asking, result.element] };
 }
 
 /** @param {Query} query */
@@ -132,6 +167,29 @@ async function search({ user, ...query }) {
     user ? { user } : undefined,
   );
   return { records, before: is_full && records[records.length - 1].position };
+}
+
+/**
+ * The same without routine records.
+ * @param {Query} query
+ */
+async function searchNotable(query) {
+  const limit = Number(query.limit ?? PAGE_RECORDS);
+  /** @type {AuditRecord[]} */
+  const records = [];
+  for (let calls = 1; ; calls++) {
+    const page = await search({ ...query, limit: `${SCAN_RECORDS}` });
+    records.push(...page.records.filter((record) => !isRoutine(record)));
+    if (records.length > limit) return { records: records.slice(0, limit), before: records[limit - 1].position };
+    if (!page.before || calls === MAX_SCAN_CALLS) return { records, before: page.before };
+    query = { ...query, before: page.before };
+  }
+}
+
+/** @param {AuditRecord} entry */
+function isRoutine({ event, status, record }) {
+  if (event !== "called") return ROUTINE_EVENTS.includes(event);
+  return Number(status) < 400 && ROUTINE_CALLS.some((call) => call.test(Object(record.what).request));
 }
 
 /** @param {Query} query */
@@ -175,8 +233,17 @@ function byRequest(records) {
   return [...rows.values()];
 }
 
-/** @param {AuditRecord[]} records */
-function recordTable(records) {
+/** What a row is about, in one word. @param {AuditRecord[]} row */
+function category(row) {
+  const status = Math.max(...row.map((one) => one.status ?? 0));
+  if (status >= 500) return "failed";
+  if (status >= 400 || Object(row[0].record.what).act?.refused) return "refused";
+  if (/^(turn_|called$|text$)/.test(row[0].event)) return "request";
+  return row[0].event === "administered" ? "change" : "event";
+}
+
+/** @param {AuditRecord[]} records @param {HTMLElement | false} tools */
+function recordTable(records, tools) {
   /** @param {AuditRecord[]} row @param {(record: AuditRecord) => string | number | null} value */
   const each = (row, value) => [...new Set(row.map(value))].filter(Boolean).map((one) => h("div", null, one));
   /** @param {AuditRecord[]} row */
@@ -193,7 +260,7 @@ function recordTable(records) {
       row.some((one) => one.event.startsWith("turn_")) && h("a", { href: `#requests/${row[0].request}` }, t("Explain")),
       row.map((one) => preformatted(JSON.stringify(one.record.what, null, 2))),
     );
-  return table(
+  const element = table(
     t("Audit records"),
     { rows: byRequest(records) },
     [
@@ -207,12 +274,16 @@ function recordTable(records) {
       ],
       [
         t("Event"),
-        (row) =>
-          h(
-            "code",
-            null,
-            each(row, (one) => one.event),
+        (row) => [
+          badge(category(row)),
+          muted(
+            h(
+              "code",
+              null,
+              each(row, (one) => one.event),
+            ),
           ),
+        ],
       ],
       [
         t("Project and key"),
@@ -233,4 +304,6 @@ function recordTable(records) {
     ],
     t("No record matches. Names must be spelled exactly."),
   );
+  if (tools) element.firstElementChild?.append(tools);
+  return element;
 }

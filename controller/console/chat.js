@@ -1,47 +1,51 @@
 // @ts-check
-// The playground: a chat with any model of a project's key, or with two side by side, through the ordinary API.
+// The playground's chat: with any model of a project's key, or with two side by side, through the ordinary API.
 
 import { Answer } from "./answer.js";
 import { Refusal, everything } from "./api.js";
 import { attachments, preview } from "./attachments.js";
 import { button, form, h } from "./dom.js";
+import { showExamples } from "./examples.js";
 import { amount, choice, converted, filled, grid, lines, more, text } from "./forms.js";
 import { copySources } from "./formula.js";
+import { icon } from "./icons.js";
 import { reworded } from "./messages.js";
 import { failure, panel } from "./parts.js";
-import { may, servedModels, withKey } from "./project-key.js";
+import { deployLink, may, servedModels } from "./project-key.js";
 import { t } from "./text.js";
+
+/** @typedef {import("./attachments.js").Attachment} Attachment */
+/** @typedef {{store?: string, model?: string}} Wanted The knowledge base and the model that the address names. */
 
 /** The default length of answers under a token quota. Without one, a request would reserve the whole context. */
 const QUOTA_TOKENS = 512;
 /** With these statuses, the same attachments would be refused again. */
 const UNACCEPTABLE = [400, 413];
+const NO_MODEL = t("No language model is deployed for this key.");
 
 /**
  * A chat outlasts visits to other pages, but not its key or its session.
- * @type {WeakMap<State, ReturnType<typeof playground>>}
+ * @type {WeakMap<State, ReturnType<typeof conversation>>}
  */
 const kept = new WeakMap();
 
-/** @param {State} state @param {string} [store] The knowledge base to ask. */
-export const chat = (state, store) =>
-  withKey(state, "chat", (key) => {
-    const last = kept.get(state);
-    const box = last?.key === key.id ? last : playground(key, state.roles.length > 0);
-    kept.set(state, box);
-    return {
-      fixed: panel(
-        () => box.offer(key, store),
-        (hasModels) => [
-          !hasModels && h("p", { class: "warning" }, t("No language model is deployed for this key.")),
-          box.element,
-        ],
-      ).element,
-    };
-  });
+/** @param {State} state @param {OwnKey} key @param {Wanted} wanted */
+export function chat(state, key, wanted) {
+  const last = kept.get(state);
+  const box = last?.key === key.id ? last : conversation(key, state.roles.length > 0);
+  kept.set(state, box);
+  /** @param {string} problem */
+  function draw(problem) {
+    // Whoever came to try a model can type at once.
+    if (wanted.model) requestAnimationFrame(box.focus);
+    const next = problem === NO_MODEL && deployLink(state);
+    return [problem && h("p", { class: "warning row" }, problem, next), box.element];
+  }
+  return panel(() => box.offer(key, wanted), draw).element;
+}
 
 /** @param {OwnKey} key @param {boolean} mayExplain */
-function playground(key, mayExplain) {
+function conversation(key, mayExplain) {
   /** @type {Fields[][]} The messages of each side, so that no model reads the other's answers. */
   let histories = [[]];
   /** @type {AbortController[]} */
@@ -81,21 +85,32 @@ function playground(key, mayExplain) {
     followed = log.scrollTop;
   }
 
-  async function submit() {
+  function submit() {
     if (running.length > 0) return;
-    const [words, attached, models] = [prompt.read(), files.take(), settings.chosenModels()];
+    const [words, attached] = [prompt.read(), files.take()];
+    log.append(h("div", { class: "question" }, h("div", { class: "row" }, attached.map(preview)), words));
+    prompt.input.value = "";
+    respond(words, attached);
+  }
+
+  /** Asks each chosen model. @param {string} words @param {Attachment[]} attached */
+  async function respond(words, attached) {
+    const models = settings.chosenModels();
     const parts = attached.map((one) => one.part);
     const question = { role: "user", content: parts.length > 0 ? [{ type: "text", text: words }, ...parts] : words };
+    const earlier = histories;
     // A model that joins later continues the first one's conversation.
-    const sides = (histories = models.map((_, side) => histories[side] ?? [...histories[0]]));
+    const sides = (histories = models.map((_, side) => [...(earlier[side] ?? earlier[0])]));
     const answers = models.map(() => new Answer({ explain: mayExplain, open: may(key, "documents") }, follow));
-    const shown = answers.map((answer) => answer.element);
-    log.append(
-      h("div", { class: "question" }, h("div", { class: "row" }, attached.map(preview)), words),
-      shown.length > 1 ? h("div", { class: "sides" }, shown) : shown[0],
-    );
+    const elements = answers.map((answer) => answer.element);
+    const shown = elements.length > 1 ? h("div", { class: "sides" }, elements) : elements[0];
+    // Only the last question can be asked again, because later ones build on its answer.
+    log.querySelectorAll(".retry").forEach((one) => one.remove());
+    log.append(shown);
     running = models.map(() => new AbortController());
-    [start.hidden, stop.hidden, prompt.input.value, followed] = [true, false, "", 0];
+    start.hidden = true;
+    stop.hidden = false;
+    followed = 0;
     prompt.input.focus();
     follow();
 
@@ -111,11 +126,22 @@ function playground(key, mayExplain) {
           prompt.input.value = words;
           if (!(error instanceof Refusal && UNACCEPTABLE.includes(error.status))) files.putBack(attached);
         }
-        follow();
       }
     }
+    function retry() {
+      // A failure has put the question back into the box.
+      if (prompt.input.value === words) prompt.input.value = "";
+      files.remove(attached);
+      histories = earlier;
+      shown.remove();
+      respond(words, attached);
+    }
     await Promise.all(answers.map(ask));
-    [running, start.hidden, stop.hidden] = [[], false, true];
+    answers.forEach((answer) => answer.offerActions(retry));
+    running = [];
+    start.hidden = false;
+    stop.hidden = true;
+    follow();
   }
 
   function clear() {
@@ -131,18 +157,26 @@ function playground(key, mayExplain) {
       "div",
       { class: "card chat" },
       log,
+      h("div", { class: "empty" }, icon("bubble"), h("p", null, t("Ask a question to try the model."))),
       files.element,
       prompt.element,
-      h("div", { class: "row end" }, button(t("New chat"), clear), files.pickers, start, stop),
+      h(
+        "div",
+        { class: "row end" },
+        h("div", { class: "row first" }, files.pickers),
+        button(t("New chat"), clear),
+        start,
+        stop,
+      ),
     ),
     settings.element,
   );
-  /** @param {OwnKey} now The same key, whose operations may have changed. @param {string} [store] */
-  function offer(now, store) {
+  /** @param {OwnKey} now The same key, whose operations may have changed. @param {Wanted} wanted */
+  function offer(now, wanted) {
     key = now;
-    return settings.offer(now, store);
+    return settings.offer(now, wanted);
   }
-  return { key: key.id, element, offer };
+  return { key: key.id, element, offer, focus: () => prompt.input.focus() };
 }
 
 /** @param {unknown} error @param {{name: string}[]} attached */
@@ -199,16 +233,17 @@ function parameters(key) {
   });
 
   /**
-   * Fills the lists. Returns whether there may be a model.
+   * Fills the lists. Returns why there is no model to ask, or an empty text.
    * @param {OwnKey} now
-   * @param {string} [chosen]
+   * @param {Wanted} wanted
    */
-  async function offer(now, chosen) {
+  async function offer(now, { store: chosen, model: named }) {
     const usable = (await servedModels(now)).filter((one) => one.ready !== undefined || one.parent);
     models.offer(
       usable.map((one) => one.id),
-      models.read() || usable.find((one) => one.ready)?.id,
+      named || models.read() || usable.find((one) => one.ready)?.id,
     );
+    if (named && model !== models) model.input.value = named;
     others.offer([["", t("none")], ...usable.map((one) => one.id)]);
     store.element.hidden = !may(now, "search");
     /** @param {Store[]} all */
@@ -217,7 +252,8 @@ function parameters(key) {
     const listed =
       may(now, "search") && everything("/v1/vector_stores").then(fill, () => store.offer([["", t("unavailable")]]));
     if (chosen) await listed;
-    return usable.length > 0 || model !== models;
+    if (usable.length === 0 && model === models) return NO_MODEL;
+    return named && model.read() !== named ? t("This key cannot use {0}.", named) : "";
   }
   const element = h(
     "div",
@@ -228,6 +264,7 @@ function parameters(key) {
     system.element,
     grid(basic),
     more(rare),
+    button(t("View code"), () => model.input.reportValidity() && showExamples("chat", model.read())),
   );
   return { element, chosenModels, request, offer };
 }

@@ -3,8 +3,9 @@
 
 import { SLOW_MS, change, get } from "./api.js";
 import { latest, refuseConflict } from "./conflicts.js";
-import { confirm, h, told } from "./dom.js";
+import { button, confirm, h, told } from "./dom.js";
 import { amount, changed, choice, converted, grid, more, names, pairs, text } from "./forms.js";
+import { deploymentHash } from "./kinds.js";
 import { failure, muted, panel, remark } from "./parts.js";
 import { number, size, t } from "./text.js";
 import { badge, table } from "./views.js";
@@ -18,8 +19,9 @@ const PAUSE_MS = 300;
  * @param {State} state
  * @param {Model[]} models
  * @param {Partial<Deployment>} was Has no name if it is new.
+ * @param {() => unknown} [ended]
  */
-export function deploy(state, models, was) {
+export function deploy(state, models, was, ended) {
   const revisions = models.map((one) => [one.revision, `${one.name} (${one.revision.slice(0, 6)})`]);
   const model = choice(t("Model"), revisions, was.revision, { disabled: !was.name });
   const chosen = () => models[model.input.selectedIndex];
@@ -42,12 +44,21 @@ export function deploy(state, models, was) {
     ),
     max_context: converted(context, Number),
   };
-  const cache = amount(t("Cache (MiB)"), was.cache_bytes && Math.round(was.cache_bytes / MIB), automatic);
-  const draft = text(t("Draft"), was.draft, {
-    placeholder: was.name ? "none" : t("automatic"),
+  const cache = amount(t("KV cache (MiB)"), was.cache_bytes && Math.round(was.cache_bytes / MIB), automatic);
+  const draft = text(t("Speculative decoding"), was.draft, {
+    placeholder: was.name ? t("none") : t("automatic"),
     offers: ["ngram", "mtp", "none", ...new Set(models.filter((one) => one.has_plan).map((one) => one.name))],
   });
+  const roundings = [
+    ["calibrated", t("calibrated")],
+    ["plain", t("not calibrated")],
+  ];
   const rare = {
+    rounding: choice(
+      t("Rounding to 4 bits"),
+      was.rounding ? roundings : [["", t("automatic")], ...roundings],
+      was.rounding,
+    ),
     max_batch: amount(t("Requests at once"), was.max_batch, automatic),
     split: amount(t("GPUs or processes per replica"), was.split, automatic),
     threads: converted(amount(t("Threads"), was.threads || undefined, { ...automatic, required: false }), Number),
@@ -106,9 +117,24 @@ export function deploy(state, models, was) {
         // The same call creates and changes.
         throw new Error(t("{0} exists already. Choose another name, or edit it.", name.read()));
       }
-      await report(state, await change("POST", "deployments", order, SLOW_MS));
+      const deployed = await change("POST", "deployments", order, SLOW_MS);
+      if (!was.name) state.visit(deploymentHash(deployed.name));
+      await report(state, deployed);
+      await ended?.();
     },
   );
+}
+
+/**
+ * A button that leads to `open`. While the console is read-only, it says that it also allows changes.
+ * @param {State} state @param {string} label @param {() => void} open
+ */
+export function deployOffer(state, label, open) {
+  function press() {
+    if (!state.allowsChanges) state.toggleChanges();
+    open();
+  }
+  return state.roles.includes("system") && button(state.allowsChanges ? label : t("Allow changes and deploy"), press);
 }
 
 /**

@@ -10,7 +10,7 @@ import { button, confirm, form, h, told } from "./dom.js";
 import { filePicker, filled, flag, grid, lines, more, text } from "./forms.js";
 import { reworded, rewordedGap } from "./messages.js";
 import { Loaded, action, inform, listing, muted, panel } from "./parts.js";
-import { may, servedModels, withKey } from "./project-key.js";
+import { may, namesOfKind, servedModels, withKey } from "./project-key.js";
 import { originalButton, passage } from "./sources.js";
 import { date, number, size, t } from "./text.js";
 import { uploads } from "./uploads.js";
@@ -28,7 +28,7 @@ const stateOf = (file) => (file.withdrawn ? "withdrawn" : (STATES[file.status] ?
 
 /** @param {State} state @param {string} [id] */
 export const documents = (state, id) =>
-  withKey(state, "documents", (key) => (id ? storePage(state, key, id) : storeList(state, key)));
+  withKey(state, ["documents"], (key) => (id ? storePage(state, key, id) : storeList(state, key)));
 
 /** @param {State} state @param {OwnKey} key @returns {Page} */
 function storeList(state, key) {
@@ -96,7 +96,7 @@ async function showUnused() {
 /** @param {OwnKey} key */
 async function create(key) {
   const served = await servedModels(key);
-  const offers = served.filter((one) => one.ready === undefined && !one.parent).map((one) => one.id);
+  const offers = namesOfKind(served, "embedding");
   const basic = {
     name: text(t("Name"), "", { required: true }),
     model: text(t("Embedding model"), "", {

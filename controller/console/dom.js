@@ -64,10 +64,10 @@ export function help(label, page, anchor) {
   return link && h("a", link, label);
 }
 
-/** Makes a link of the page that a text names, such as docs/guards.md. @param {string} text @returns {Child} */
+/** Makes a link of the page that a text names, such as docs/alerts.md. @param {string} text @returns {Child} */
 export function linked(text) {
-  const [, before, path, page, after] = /^(.*?(?:[Ss]ee |[见阅] |\())(docs\/(?:zh-CN\/)?([a-z-]+)\.md)(.*)$/s.exec(text) ?? [];
-  const link = page && help(path, page);
+  const [, before, path, page, anchor, after] = /^(.*?(?:[Ss]ee |[见阅] |\())(docs\/(?:zh-CN\/)?([a-z-]+)\.md(?:#([a-z-]+))?)(.*)$/s.exec(text) ?? [];
+  const link = page && help(path, page, anchor);
   return link ? [before, link, after] : text;
 }
 

@@ -149,8 +149,8 @@ export const grid = (settings) =>
  * Folds away what few people change.
  * @param {Record<string, Setting>} settings
  */
-export function more(settings) {
-  const element = h("details", null, h("summary", null, t("More settings")), grid(settings));
+export function more(settings, title = t("More settings")) {
+  const element = h("details", null, h("summary", null, title), grid(settings));
   // The browser cannot point at a mistake that is folded away.
   element.addEventListener("invalid", () => (element.open = true), true);
   return element;

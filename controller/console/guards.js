@@ -54,7 +54,7 @@ export function guards(state) {
     data.show(({ services, rows }) => [
       toolbar(state, "security", services.length > 0 && button(t("Try a guard"), () => test(services))),
       services.length === 0 &&
-        h("p", { class: "muted" }, linked(t("The controller's settings name no guard service. See docs/guards.md."))),
+        h("p", { class: "muted" }, linked(t("The controller's settings name no guard service. See docs/filter.md#guards."))),
       listing(state, { title: t("Projects"), rows, words: (row) => [row.project, row.guard?.service] }, [
         [t("Project"), (row) => h("b", null, row.project)],
         [

@@ -29,7 +29,7 @@ export function history(state) {
   const last = (label, hours) =>
     button(label, () => choose({ since: state.site.now_ms - hours * HOUR_MS, until: null }));
   const asking = form(
-    { class: "card stack" },
+    { class: "card stack filters" },
     report.replace,
     grid(chosen.settings),
     h(
@@ -90,7 +90,7 @@ export function history(state) {
 }
 
 /** @param {TrafficReport} report @param {() => void} redraw */
-function plots({ steps, total, since_ms, until_ms, step_ms, changes }, redraw) {
+export function plots({ steps, total, since_ms, until_ms, step_ms, changes }, redraw) {
   // A point is drawn in the middle of its step, so that a change's mark is on the right side of it.
   const points = steps.map((step, i) => ({
     ...step,

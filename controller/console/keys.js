@@ -8,7 +8,7 @@ import { changed, choice, grid, several, text } from "./forms.js";
 import { Loaded, listing, muted, toolbar } from "./parts.js";
 import { isPending, operations, policyForm, quota, saved, scope, validity } from "./policy.js";
 import { showSecret } from "./secret.js";
-import { date, localTime, t, time } from "./text.js";
+import { date, enumerate, localTime, t, time } from "./text.js";
 import { badge } from "./views.js";
 
 /**
@@ -54,7 +54,7 @@ export function keys(state, project) {
           button(t("New administrator key"), () => createAdministrator(context)),
           button(t("A key has leaked"), () => revokeLeaked(context)),
         ),
-        listing(state, { title: project ? t("Keys of {0}", project) : t("Keys"), rows, words }, [
+        listing(state, { title: project ? t("Keys of {0}", project) : t("API keys"), rows, words }, [
           [
             t("Key"),
             (key) => [
@@ -96,7 +96,7 @@ function status({ status, policy }) {
 
 /** @param {Key} key */
 const roles = (key) =>
-  key.roles.length > 0 && h("b", null, t("Roles: {0}", key.roles.map((role) => t(role)).join(", ")));
+  key.roles.length > 0 && h("b", null, t("Roles: {0}", enumerate(key.roles)));
 
 /** @param {Key} key */
 const named = (key) => (key.note ? `${key.id} (${key.note})` : key.id);
@@ -234,7 +234,7 @@ function create(context, chosen = "default") {
       effect: [
         t("A request must satisfy the scope and quota of both the key and its project."),
         " ",
-        pending && t("It works once an auditor has approved it under Keys."),
+        pending && t("It works once an auditor has approved it under API keys."),
       ],
       verb: t("Create"),
       fields: [grid({ project, note, kind }), policy.fields],

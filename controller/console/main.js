@@ -4,6 +4,8 @@
 
 import { Refusal, addControllers, call, checkedKey, endpoint, get, session } from "./api.js";
 import { button, field, form, h, help, patch, told } from "./dom.js";
+import { caOffer, useCa } from "./examples.js";
+import { icon } from "./icons.js";
 import { useManual } from "./manual.js";
 import { reworded } from "./messages.js";
 import * as oidc from "./oidc.js";
@@ -24,6 +26,7 @@ async function start() {
   document.documentElement.dataset.theme = localStorage.theme ?? systemTheme();
   const settings = await (await fetch("/console/settings.json")).json();
   addControllers(settings.controllers);
+  useCa(settings.ca);
   if (settings.manual) useManual(endpoint);
   const fail = (error) => signIn(settings, told(error));
   try {
@@ -55,8 +58,10 @@ function signIn(settings, reason) {
     field(t("API key"), h("input", { name: "key", type: "password", required: true, autofocus: true })),
     h("button", { class: "primary" }, t("Sign in")),
     error,
-    h("p", { class: "muted" }, t("Use a project's key, or an administrator's. To create the first of those, run this on a controller:")),
-    h("code", null, "izar keys create --roles system,security,audit")));
+    h("p", { class: "muted" }, t("Use a project's key or an administrator's. If you have none, ask your administrator.")),
+    h("p", { class: "muted" }, t("To create the first administrator's key, run this on a controller:")),
+    h("code", null, "izar keys create --roles system,security,audit"),
+    caOffer(t("Browsers and clients need it to trust this cluster. Check its fingerprint with your administrator."))));
 }
 
 /** Shows the console. Throws if the caller cannot use it. */
@@ -66,37 +71,72 @@ async function open(settings) {
   const state = {
     site, rules, caller: caller.name, roles: caller.roles, allowsChanges: false, find: "", rows: ROWS, error: null,
     may: (role) => state.allowsChanges && caller.roles.includes(role),
-    toggleChanges, notify, redraw, refresh, expire, reopen: navigate,
+    toggleChanges, notify, redraw, refresh, expire, visit, reopen: navigate,
   };
   const groups = menu(caller);
   const [header, banners, fixed, live] = [h("header"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
-  const [nav, title, notice] = [h("nav"), h("h2", { tabindex: -1 }), h("div", { id: "notice", role: "status" })];
+  const [nav, title, notice] = [h("nav", { id: "menu" }), h("h2", { tabindex: -1 }), h("div", { id: "notice", role: "status" })];
+  const [trail, about] = [h("div", { class: "trail" }), h("p", { class: "muted" })];
   const search = h("input", { type: "search", placeholder: t("Filter"), "aria-label": t("Filter") });
   search.oninput = () => filter(search.value);
   let [timer, round, entry, page] = [null, 0, null, null];
+  let isMenuOpen = false;
 
   function redraw() {
-    document.title = `${state.site?.firing > 0 ? `(${state.site.firing}) ` : ""}${entry.title} · Izar`;
-    patch(header, head(state, caller, entry.guide));
+    document.title = `${state.site?.firing > 0 ? `(${state.site.firing}) ` : ""}${page.title ?? entry.title} · Izar`;
+    search.hidden = !(page.hasFilter?.() ?? !entry.unfiltered);
+    nav.classList.toggle("open", isMenuOpen);
+    patch(header, head(state, caller, entry.guide, menuButton()));
     patch(banners, site && warnings(state).map((text) => h("p", { class: "banner" }, text)));
     patch(live, page.live?.());
   }
 
   function navigate() {
-    const [name, argument] = location.hash.slice(1).split("/");
+    const [path, query] = location.hash.slice(1).split("?");
+    const [name, argument] = path.split("/");
     const all = groups.flatMap((group) => group.pages);
     entry = all.find((one) => one.name === name) ?? all[0];
     if (state.find) filter("");
-    [title.textContent, search.value, search.hidden, state.rows] = [entry.title, "", Boolean(entry.unfiltered), ROWS];
-    page = entry.open(state, argument);
-    const link = (one) => h("a", { href: `#${one.name}`, "aria-current": one === entry && "page" }, one.title);
-    patch(nav, groups.map((group) => h("div", null, h("span", null, group.title), group.pages.map(link))));
+    search.value = "";
+    state.rows = ROWS;
+    isMenuOpen = false;
+    page = entry.open(state, argument, new URLSearchParams(query));
+    title.textContent = page.title ?? entry.title;
+    patch(trail, page.title && h("a", { href: `#${entry.name}` }, `← ${entry.title}`));
+    patch(about, !page.title && entry.about);
+    patch(nav, groups.map(menuGroup));
     fixed.replaceChildren(h("div", null, page.fixed));
     live.replaceChildren();
     notice.replaceChildren();
     redraw();
     // The next Tab goes into the page, and a screen reader announces it.
     title.focus();
+  }
+
+  function visit(hash) {
+    history.pushState(null, "", hash);
+    navigate();
+  }
+
+  function menuGroup({ title, pages }) {
+    const link = (one) => h("a", { href: `#${one.name}`, "aria-current": one === entry && "page", onclick: closeMenu },
+      icon(one.icon), one.title);
+    return h("div", null, title && h("span", null, title), pages.map(link));
+  }
+
+  /** Only a narrow window shows it. */
+  function menuButton() {
+    function toggle() {
+      isMenuOpen = !isMenuOpen;
+      redraw();
+    }
+    const attributes = { class: "quiet menu", "aria-label": t("Menu"), "aria-controls": "menu" };
+    return button(icon("menu"), toggle, { ...attributes, "aria-expanded": String(isMenuOpen) });
+  }
+
+  function closeMenu() {
+    isMenuOpen = false;
+    redraw();
   }
 
   function toggleChanges() {
@@ -142,7 +182,8 @@ async function open(settings) {
     schedule(REFRESH_MS);
   }
 
-  const main = h("main", null, banners, h("div", { class: "row title" }, title, search), notice, fixed, live);
+  const heading = h("div", { class: "row title" }, h("div", null, trail, title, about), search);
+  const main = h("main", null, banners, heading, notice, fixed, live);
   document.body.replaceChildren(header, h("div", { class: "frame" }, nav, main));
   window.onhashchange = navigate;
   navigate();
@@ -165,9 +206,11 @@ async function identify() {
 /** Fetches the overview, with only the points that are new. */
 async function next({ site, find }) {
   const query = new URLSearchParams({ find: find.includes("sk-izar-") ? "" : find });
+  const isFiltered = Boolean(find);
   const fresh = await get(`overview?${query}&after_ms=${site.points.at(-1)?.at_ms ?? 0}`);
   // Another controller has its own history and its own clock.
-  if (fresh.node !== site.node) return get(`overview?${query}`);
+  if (fresh.node !== site.node) return { ...(await get(`overview?${query}`)), isFiltered };
+  fresh.isFiltered = isFiltered;
   fresh.points = [...site.points, ...fresh.points].filter((point) => point.at_ms >= fresh.now_ms - LONGEST_MS);
   return fresh;
 }
@@ -182,7 +225,7 @@ function reword(error) {
   throw error;
 }
 
-function head(state, { name, roles, key }, guide) {
+function head(state, { name, roles, key }, guide, menuButton) {
   function signOut() {
     session.end();
     location.reload();
@@ -191,18 +234,25 @@ function head(state, { name, roles, key }, guide) {
     ? `${key.tenant} / ${key.project.id}`
     : t("{0} / {1}, via {2}", state.site.cluster, state.site.site, state.site.node);
   return h("div", { class: "row" },
+    menuButton,
     logo(),
     h("span", { id: "source", class: "muted" }, source),
-    (roles.includes("system") || roles.includes("security")) &&
-      button(t("Allow changes"), state.toggleChanges, { "aria-pressed": String(state.allowsChanges) }),
-    help(t("Manual"), guide),
-    preferences(),
-    button(t("Sign out"), signOut, { title: name }));
+    h("div", { class: "row tools" },
+      (roles.includes("system") || roles.includes("security")) &&
+        button(t("Allow changes"), state.toggleChanges, { "aria-pressed": String(state.allowsChanges) }),
+      help(t("Manual"), ...guide.split("#")),
+      preferences(),
+      button(t("Sign out"), signOut, { class: "quiet", title: name })));
 }
 
 function warnings({ site, error }) {
+  const standing = site.site_standing ?? {};
+  const isAway = standing.standing === "away";
   return [
-    site.partner && !site.partner.connected && (site.partner.declared_lost
+    standing.is_retired && t("This site has been retired. Switch it off, and destroy its disks."),
+    standing.leave && t("This site is out of service for a planned stop."),
+    site.partner && isAway && t("Site {0} is away for a planned stop. This site serves alone.", site.partner.site),
+    site.partner && !isAway && !site.partner.connected && !standing.is_retired && (site.partner.declared_lost
       ? t("Site {0} was declared lost. This site serves alone.", site.partner.site)
       : t("Site {0} is unreachable, so nothing is replicated to it. Check its controllers and the network, and see izar sites.",
           site.partner.site)),
@@ -230,7 +280,7 @@ function preferences() {
     localStorage.theme = dataset.theme = dataset.theme === "dark" ? "light" : "dark";
   }
   return [
-    button(language === "en" ? "中文" : "English", switchLanguage),
-    button("◐", switchTheme, { "aria-label": t("Light or dark"), title: t("Light or dark") }),
+    button(language === "en" ? "中文" : "English", switchLanguage, { class: "quiet" }),
+    button(icon("contrast"), switchTheme, { class: "quiet", "aria-label": t("Light or dark"), title: t("Light or dark") }),
   ];
 }

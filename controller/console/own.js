@@ -3,17 +3,17 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
+import { address, examples, modelSnippets, readSnippets } from "./examples.js";
 import { muted, panel } from "./parts.js";
 import { quota, scope } from "./policy.js";
 import { may, servedModels, withKey } from "./project-key.js";
-import { curl, example } from "./secret.js";
 import { date, number, t } from "./text.js";
 import { report } from "./usage.js";
 import { badge, meter, table } from "./views.js";
 
 /** @param {State} state */
 export const own = (state) =>
-  withKey(state, null, (key) => {
+  withKey(state, [], (key) => {
     const usage = may(key, "usage")
       ? report(state, ["model", "key"], async (query) => {
           /** @type {{data: UsageLine[], incomplete?: UsageGap[]}} */
@@ -26,22 +26,33 @@ export const own = (state) =>
       (rows) => [
         may(key, "models") &&
           table(t("Models"), { rows }, [
-            [t("Name"), (row) => row.id],
-            [t("State"), (row) => (row.ready === undefined ? "–" : badge(row.ready ? "ready" : "not ready"))],
+            [t("Name"), (row) => row.id, "wrap"],
+            [t("State"), (row) => readiness(row.ready ?? row.available)],
             [t("Context"), (row) => number(row.max_model_len), "number"],
           ]),
-        h(
-          "section",
-          { class: "card" },
-          example(curl("$IZAR_KEY", rows.find((row) => row.ready && may(key, "chat"))?.id)),
-        ),
+        usingIt(rows.filter((row) => row.ready && may(key, "chat")).map((row) => row.id)),
       ],
     );
     return {
-      fixed: [accounts(key), models.element, usage.fixed && h("h2", { class: "toolbar" }, t("Usage")), usage.fixed],
+      fixed: [accounts(key), models.element, usage.fixed && h("h2", { class: "section" }, t("Usage")), usage.fixed],
       live: usage.live,
     };
   });
+
+/** @param {boolean} [isReady] */
+const readiness = (isReady) => (isReady === undefined ? "–" : badge(isReady ? "ready" : "not ready"));
+
+/** @param {string[]} names The language models that are ready. */
+function usingIt(names) {
+  // The test model of `izar dev` makes a poor example.
+  const model = names.find((name) => name !== "echo") ?? names.at(0);
+  return h(
+    "section",
+    { class: "card stack" },
+    h("div", { class: "row spread" }, h("h2", null, t("Call the API")), address()),
+    examples(model ? modelSnippets("chat", model) : readSnippets("/v1/key")),
+  );
+}
 
 /** @param {OwnKey} key */
 function accounts(key) {

@@ -2,12 +2,15 @@
 // What pages are made of: data that is being loaded, long tables, actions, and dialogs that only inform.
 
 import { button, h, modal, told } from "./dom.js";
+import { icon } from "./icons.js";
 import { reworded } from "./messages.js";
 import { t } from "./text.js";
 import { table } from "./views.js";
 
 /** How many rows "Show more" adds. */
 const MORE_ROWS = 100;
+/** How long a button says that it has copied. */
+const COPIED_MS = 2_000;
 
 /**
  * Data from a controller. It keeps its last value while it is loaded again.
@@ -54,7 +57,7 @@ export class Loaded {
   show(draw) {
     const error = Boolean(this.error) && failure(this.error);
     if (this.value !== undefined) return [error, draw(this.value)];
-    return error || h("p", { class: "muted", "aria-busy": "true" }, t("Loading…"));
+    return error || loading(t("Loading…"));
   }
 }
 
@@ -78,6 +81,9 @@ export function panel(load, draw) {
  * @param {string} message
  */
 export const remark = (message) => h("div", null, told(reworded({ message })));
+
+/** @param {string} text */
+export const loading = (text) => h("p", { class: "loading", "aria-busy": "true" }, text);
 
 /** @param {unknown} error */
 export const failure = (error) => h("p", { class: "error", role: "alert" }, Boolean(error) && told(error));
@@ -137,15 +143,38 @@ export function action(state, label, act, attributes) {
  * @param {Role} role
  * @param {Child[]} buttons
  */
-export function toolbar(state, role, ...buttons) {
-  const locked = state.roles.includes(role)
-    ? [
-        button(t("Allow changes"), state.toggleChanges, { class: "primary" }),
-        muted(t("This page is read-only until you allow changes.")),
-      ]
-    : muted(t("Changes here need the {0} role.", t(role)));
-  return h("div", { class: "row toolbar" }, state.may(role) ? buttons : locked);
+export const toolbar = (state, role, ...buttons) =>
+  h("div", { class: "row toolbar" }, state.may(role) ? buttons : lock(state, role));
+
+/**
+ * Says why nothing can be changed, and offers to allow it if the user has the role.
+ * @param {State} state
+ * @param {Role} role
+ * @param {() => void} [allowed] Redraws what is not part of the page.
+ */
+export function lock(state, role, allowed) {
+  /** @param {string} text */
+  const reason = (text) => h("div", { class: "muted locked" }, icon("lock"), text);
+  if (!state.roles.includes(role)) return reason(t("Changes here need the {0} role.", t(role)));
+  function allow() {
+    state.toggleChanges();
+    allowed?.();
+  }
+  return [button(t("Allow changes"), allow), reason(t("Read-only until you allow changes."))];
 }
+
+/**
+ * Links to the parts of a page.
+ * @template {{hash: string, title: string}} Tab
+ * @param {Tab[]} all
+ * @param {Tab} current
+ */
+export const tabs = (all, current) =>
+  h(
+    "div",
+    { class: "tabs" },
+    all.map((tab) => h("a", { href: tab.hash, "aria-current": tab === current && "true" }, tab.title)),
+  );
 
 /**
  * A dialog that changes nothing.
@@ -169,17 +198,33 @@ export function inform(title, content, buttons) {
 export const preformatted = (text) => h("pre", { tabindex: 0 }, h("code", null, text));
 
 /** @param {string} title @param {string} text */
-export function copyable(title, text) {
-  const block = preformatted(text);
-  const copy = button(t("Copy"), async () => {
+export const copyable = (title, text) =>
+  h(
+    "div",
+    { class: "codebox" },
+    h(
+      "div",
+      { class: "row" },
+      h("b", null, title),
+      copyButton(() => text),
+    ),
+    preformatted(text),
+  );
+
+/** @param {() => string} read */
+export function copyButton(read) {
+  /** @param {{currentTarget: HTMLElement}} event */
+  async function copy({ currentTarget: pressed }) {
     try {
-      await navigator.clipboard.writeText(text);
-      copy.textContent = t("Copied");
+      await navigator.clipboard.writeText(read());
+      pressed.textContent = t("Copied");
+      setTimeout(() => (pressed.textContent = t("Copy")), COPIED_MS);
     } catch {
       // Plain HTTP has no clipboard, and a company's policy may forbid it.
+      const block = preformatted(read());
+      inform(t("Press Ctrl+C"), block);
       getSelection()?.selectAllChildren(block);
-      copy.textContent = t("Press Ctrl+C");
     }
-  });
-  return h("div", { class: "copyable" }, h("div", { class: "row" }, h("b", null, title), copy), block);
+  }
+  return button(t("Copy"), copy, { class: "small" });
 }

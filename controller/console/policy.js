@@ -7,7 +7,7 @@ import { amount, changed, converted, grid, moment, names, several } from "./form
 import { muted } from "./parts.js";
 import { withImplied } from "./project-key.js";
 import { allRoutes } from "./routes.js";
-import { date, number, t } from "./text.js";
+import { date, enumerate, number, t } from "./text.js";
 import { meter } from "./views.js";
 
 const OPERATIONS = ["chat", "completions", "embeddings", "models", "usage", "files", "search", "documents", "audio", "tuning"];
@@ -83,7 +83,7 @@ export const isPending = (policy) => policy.operations?.length === 0;
 /** @param {Policy} policy */
 export function scope({ operations, models, networks, expires_ms }) {
   const parts = [
-    operations && (operations.map((one) => t(one)).join(", ") || t("nothing")),
+    operations && (enumerate(operations) || t("nothing")),
     models && t("Models: {0}", models.join(", ")),
     networks && t("From {0}", networks.join(", ")),
     expires_ms !== null && t("Until {0}", date(expires_ms)),

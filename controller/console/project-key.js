@@ -1,11 +1,15 @@
 // @ts-check
-// Pages that use a project's key instead of a role: that of the sign-in, or one that an administrator adds.
+// Pages that use a project's key instead of a role: that of the sign-in, or one that an administrator adds or creates.
 
-import { Refusal, call, checkedKey, session } from "./api.js";
-import { button, form, h, told } from "./dom.js";
-import { text } from "./forms.js";
-import { failure, muted, panel } from "./parts.js";
+import { Refusal, call, change, checkedKey, get, list, session } from "./api.js";
+import { button, field, form, h } from "./dom.js";
+import { Loaded, failure, lock, muted, panel } from "./parts.js";
 import { t } from "./text.js";
+
+/** Nobody sees the secret of a key for trying, so it expires by itself. */
+const TRIAL_KEY_MS = 86_400_000;
+/** Keeps the key's note within its limit, in any script. */
+const MAX_NOTED_NAME_LENGTH = 40;
 
 /** @param {string[]} operations @returns {string[]} These, and what they include. */
 export const withImplied = (operations) => (operations.includes("files") ? [...operations, "documents"] : operations);
@@ -25,13 +29,30 @@ export const may = (key, operation) => allows([key.policy, key.project.policy], 
 export const servedModels = async (key) => (may(key, "models") ? (await call("GET", "/v1/models")).data : []);
 
 /**
- * Builds a page once there is a key that has the operation.
+ * The names of the models of a kind other than chat.
+ * @param {ServedModel[]} served @param {Kind} kind
+ */
+export function namesOfKind(served, kind) {
+  // An older controller names no task, and does not tell rerankers from embedding models.
+  /** @param {ServedModel} model */
+  const mayBe = ({ ready, parent, input_modalities = [] }) =>
+    ready === undefined && !parent && input_modalities.includes("audio") === (kind === "speech");
+  return served.filter((one) => (one.task ? one.task === kind : mayBe(one))).map((one) => one.id);
+}
+
+/** The way on from a page that has no model, for those who can deploy one. @param {State} state */
+export const deployLink = (state) =>
+  state.roles.includes("system") && h("a", { class: "button", href: "#models" }, t("Deploy a model"));
+
+/**
+ * Builds a page once there is a key that has one of the operations, or any key if there are none.
  * @param {State} state
- * @param {string | null} operation
+ * @param {string[]} operations
  * @param {(key: OwnKey) => Page} build
+ * @param {string[]} [grants] The page offers to create a key with these operations.
  * @returns {Page}
  */
-export function withKey(state, operation, build) {
+export function withKey(state, operations, build, grants) {
   const isAdministrator = state.roles.length > 0;
   /** @type {Page} */
   let page = {};
@@ -41,7 +62,10 @@ export function withKey(state, operation, build) {
     if (!session.projectSecret) return "";
     try {
       const key = await call("GET", "/v1/key");
-      return !operation || may(key, operation) ? key : t("Key {0} lacks the operation “{1}”.", key.id, t(operation));
+      if (operations.length === 0 || operations.some((one) => may(key, one))) return key;
+      // An administrator's own key is not expected to reach data.
+      const isSignIn = isAdministrator && session.projectSecret === session.secret;
+      return isSignIn ? "" : t("Key {0} lacks the operation “{1}”.", key.id, t(operations[0]));
     } catch (error) {
       if (!(error instanceof Refusal)) throw error;
       if (error.status === 401 && !isAdministrator) state.expire();
@@ -49,18 +73,25 @@ export function withKey(state, operation, build) {
     }
   }
 
+  /** @param {string} problem */
+  function askForKey(problem) {
+    page = keyPage(state, problem, grants);
+    state.redraw();
+    return null;
+  }
+
   const { element } = panel(check, (key) => {
-    if (typeof key === "string") return isAdministrator ? keyForm(state, key) : failure(key);
+    if (typeof key === "string") return isAdministrator ? askForKey(key) : failure(key);
     page = build(key);
     state.redraw();
     function askForAnother() {
-      const asking = keyForm(state, "");
-      bar.replaceWith(asking);
-      asking.querySelector("input")?.focus();
+      element.replaceChildren();
+      askForKey("");
+      /** @type {HTMLElement | null} */ (document.querySelector("[name=secret]"))?.focus();
     }
     const bar = h(
       "div",
-      { class: "row toolbar" },
+      { class: "row toolbar keybar" },
       muted(t("Project {0}, key {1}", key.project.id, key.id)),
       button(t("Use another key"), askForAnother, { class: "small" }),
     );
@@ -69,29 +100,79 @@ export function withKey(state, operation, build) {
   return { fixed: element, live: () => page.live?.(), poll: () => page.poll?.() };
 }
 
-/** @param {State} state @param {string} problem */
-function keyForm(state, problem) {
-  const key = text(t("API key"), "", { type: "password", required: true });
-  const error = failure(problem);
-  function use() {
+/** @param {State} state @param {string} problem @param {string[]} [grants] @returns {Page} */
+function keyPage(state, problem, grants) {
+  /** @type {unknown} */
+  let error = problem;
+  /** @param {() => Promise<string> | string} obtain Returns the secret. */
+  async function use(obtain) {
     try {
-      session.useProjectKey(checkedKey(key.read()));
+      session.useProjectKey(await obtain());
       state.reopen();
     } catch (mistake) {
-      error.replaceChildren(told(mistake));
+      error = mistake;
+      state.redraw();
     }
   }
-  return form(
-    { class: "card stack" },
-    use,
+  const offer = grants && state.roles.includes("security") && keyOffer(state, grants, use);
+  const live = () =>
     h(
-      "p",
-      null,
-      t(
-        "This page needs a project's key, because a role gives no access to data. The tab forgets the key when it is closed.",
+      "section",
+      { class: "card stack narrow" },
+      h("h2", null, t("Choose an API key")),
+      muted(
+        t(
+          "This page needs a project's key, because a role gives no access to data. The tab forgets the key when it is closed.",
+        ),
       ),
-    ),
-    h("div", { class: "row" }, key.element, h("button", { class: "primary" }, t("Use this key"))),
-    error,
-  );
+      h("div", null, offer && offer()),
+      form(
+        { class: "row" },
+        (/** @type {{secret: string}} */ { secret }) => use(() => checkedKey(secret)),
+        field(t("API key"), h("input", { name: "secret", type: "password", required: true, autocomplete: "off" })),
+        h("button", { class: !offer && "primary" }, t("Use this key")),
+      ),
+      failure(error),
+    );
+  return { live };
+}
+
+/**
+ * Creates a key as the page of keys does, so it takes the same roles and leaves the same record.
+ * @param {State} state
+ * @param {string[]} operations
+ * @param {(obtain: () => Promise<string>) => Promise<void>} use
+ */
+function keyOffer(state, operations, use) {
+  /** @type {Loaded<[Project[], {enabled: boolean}]>} */
+  const data = new Loaded(() => Promise.all([list("projects"), get("separation")]), state.redraw);
+  let isBusy = false;
+  /** @param {{project: string}} values */
+  async function create({ project }) {
+    if (isBusy || !state.may("security")) return;
+    isBusy = true;
+    const note = `Playground of ${[...state.caller].slice(0, MAX_NOTED_NAME_LENGTH).join("")}`;
+    const policy = { operations, expires_ms: state.site.now_ms + TRIAL_KEY_MS };
+    await use(async () => (await change("POST", "keys", { project, note, policy })).key);
+    isBusy = false;
+  }
+  return () =>
+    data.show(([projects, separation]) => {
+      if (separation.enabled && !state.roles.includes("audit")) {
+        return muted(t("A key that you create under API keys works once an auditor has approved it."));
+      }
+      const options = projects.map(({ id }) => h("option", { selected: id === "default" }, id));
+      return form(
+        { class: "stack verdict" },
+        create,
+        h(
+          "div",
+          { class: "row" },
+          field(t("Project"), h("select", { name: "project" }, options)),
+          h("button", { class: "primary", disabled: !state.may("security") }, t("Create a key and continue")),
+        ),
+        muted(t("It only calls models, and expires in 24 hours. The audit trail records its creation.")),
+        !state.may("security") && h("div", { class: "row" }, lock(state, "security")),
+      );
+    });
 }

@@ -102,7 +102,7 @@ export function projects(state) {
         [t("Priority"), (row) => t(row.class)],
         [t("Quota"), (row) => quota(row.policy, metersOf(row, meters))],
         [t("Scope"), (row) => scope(row.policy), "wrap"],
-        [t("Keys"), (row) => h("a", { href: `#keys/${row.id}` }, t("Show keys"))],
+        [t("API keys"), (row) => h("a", { href: `#keys/${row.id}` }, t("Show keys"))],
         state.may("security") && [
           t("Actions"),
           (row) => actions("projects", row.id, () => editProject(tenants, row)),

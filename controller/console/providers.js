@@ -58,7 +58,7 @@ export function providers(state) {
 
   /** @param {Provider[]} rows */
   function services(rows) {
-    const empty = t("The controller's settings name no hosted provider. See docs/hosted.md.");
+    const empty = t("The controller's settings name no hosted provider. See docs/engines.md#hosted.");
     return listing(state, { title: t("Providers"), rows, words: (row) => [row.name, ...row.models], empty }, [
       [t("Name"), (row) => h("b", null, row.name)],
       [t("Address"), (row) => row.url ?? failure(t("Not in this controller's settings")), "wrap"],

@@ -1,71 +1,23 @@
 // @ts-check
-// Adds models to the library: from a hub, or from files on the controller.
+// Imports a model from files on the controller, and shows the controller's download from a hub.
 
 import { change, get } from "./api.js";
-import { fitTable } from "./deploy.js";
+import { deploy, deployOffer } from "./deploy.js";
 import { button, confirm, h, patch } from "./dom.js";
 import { choice, filled, flag, grid, more, text } from "./forms.js";
 import { remark } from "./parts.js";
 import { size, t } from "./text.js";
 import { badge, meter, table } from "./views.js";
 
-/** The controller tries a silent hub several times, and an import copies a whole model. */
-const HUB_MS = 600_000;
+/** An import copies a whole model. */
 const IMPORT_MS = 86_400_000;
 const PROGRESS_MS = 1_000;
 
-const rareSettings = () => ({
+/** What a pull and an import have in common. */
+export const importSettings = () => ({
   engine: text(t("Engine"), "", { hint: t("Only for an external one, such as vllm") }),
   encrypt: flag(t("Encrypt its files")),
 });
-
-/**
- * Asks for a model, and shows whether it fits before anything large is downloaded.
- * @param {State} state
- */
-export function pull(state, model = "") {
-  const basic = {
-    model: text(t("Model"), model, {
-      required: true,
-      placeholder: "Qwen/Qwen3-8B",
-      hint: t("OWNER/NAME, or for GGUF OWNER/NAME:Q8_0"),
-    }),
-    from: choice(t("Hub"), [
-      ["huggingface", "Hugging Face"],
-      ["modelscope", "ModelScope"],
-    ]),
-    name: text(t("Name"), "", { placeholder: t("as on the hub") }),
-  };
-  const rare = { revision: text(t("Branch, tag or commit")), ...rareSettings() };
-  confirm(
-    {
-      title: t("Pull from a hub"),
-      effect: t(
-        "Controller {0} must be able to reach the hub or a mirror. If it cannot, copy the model's files there, and import them.",
-        state.site.node,
-      ),
-      verb: t("Check"),
-      fields: [grid(basic), more(rare)],
-      wide: true,
-    },
-    async () => {
-      const order = filled({ ...basic, ...rare });
-      /** @type {{bytes: number, plan: Plan | null}} */
-      const { bytes, plan } = await change("POST", "download/plan", order, HUB_MS);
-      return () =>
-        confirm(
-          {
-            title: t("Pull {0}?", order.model),
-            effect: t("The download has {0}. It goes on if you close this page.", size(bytes)),
-            verb: t("Pull"),
-            fields: fitTable(plan, bytes),
-            wide: true,
-          },
-          () => change("POST", "download", order).then(state.refresh),
-        );
-    },
-  );
-}
 
 /** @param {State} state */
 export function importModel(state) {
@@ -82,7 +34,7 @@ export function importModel(state) {
     required: true,
     hint: t("A model's folder or GGUF file on {0}", state.site.node),
   });
-  const [name, rare, shown] = [text(t("Name"), "", { required: true }), rareSettings(), h("div")];
+  const [name, rare, shown] = [text(t("Name"), "", { required: true }), importSettings(), h("div")];
   const folded = more(rare);
   confirm(
     {
@@ -106,31 +58,38 @@ export function importModel(state) {
         PROGRESS_MS,
       );
       await change("POST", "models", { ...order, name: name.read() }, IMPORT_MS).finally(() => clearInterval(timer));
-      await state.refresh();
+      return () => state.visit("#models?tab=library");
     },
   );
 }
 
 /**
- * The controller's download, until the model is in the library.
+ * The controller's download, until its model is deployed.
  * @param {State} state
- * @param {Download | null} [download]
+ * @param {Download | null} download
+ * @param {Model[]} models
  */
-export function downloadTable(state, download) {
-  if (!download || download.state === "finished") return null;
-  const effect = t("Pull it again to resume.");
+export function downloadTable(state, download, models) {
+  if (!download) return null;
+  const isFinished = download.state === "finished";
+  const model = models.filter((one) => one.name === download.name).at(-1);
+  if (isFinished && model?.deployments.length !== 0) return null;
+  const effect = t("To resume, press “Deploy a model”, and choose it again.");
   const stop = () =>
-    confirm({ title: t("Stop pulling {0}?", download.model), effect, verb: t("Stop") }, () =>
+    confirm({ title: t("Stop downloading {0}?", download.model), effect, verb: t("Stop") }, () =>
       change("DELETE", "download").then(state.refresh),
     );
+  const next = isFinished
+    ? deployOffer(state, t("Deploy"), () => deploy(state, models, { revision: model?.revision }))
+    : state.may("system") && download.state === "fetching" && button(t("Stop"), stop);
   return table(t("Latest download"), { rows: [download] }, [
     [t("Model"), (row) => row.model, "wrap"],
-    [t("State"), (row) => badge(row.state)],
+    [t("State"), (row) => badge(isFinished ? "downloaded, not deployed" : row.state)],
     [t("Progress"), progress],
     [t("Detail"), (row) => (row.error ? remark(row.error) : row.state === "cancelled" && effect), "text"],
-    state.may("system") && download.state === "fetching" && [t("Actions"), () => button(t("Stop"), stop), "actions"],
+    next && [t("Actions"), () => next, "actions"],
   ]);
 }
 
 /** @param {{done: number, total: number}} bytes */
-const progress = ({ done, total }) => meter(done, total, `${size(done)} / ${size(total)}`);
+export const progress = ({ done, total }) => meter(done, total, `${size(done)} / ${size(total)}`);

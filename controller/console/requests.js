@@ -40,7 +40,7 @@ export function requests(state, id) {
     state.reopen();
   }
   const asking = form(
-    { class: "card stack" },
+    { class: "card stack filters" },
     search,
     grid({ ...chosen.settings, least }),
     h(
@@ -54,7 +54,7 @@ export function requests(state, id) {
   const live = () => [
     sought
       ? found.show((turns) => turns && matches(state, turns))
-      : table(t("Recent requests"), state.site.requests, requestColumns()),
+      : table(t("Recent requests"), state.site.requests, requestColumns(), t("No recent requests.")),
     h("p", null, h("a", { href: "#history" }, t("Refused requests are counted in the history."))),
   ];
   return { fixed: [explain(id), asking], live };

@@ -6,8 +6,9 @@ import { latest, refuseConflict } from "./conflicts.js";
 import { report } from "./deploy.js";
 import { confirm, h } from "./dom.js";
 import { amount, changed, converted, grid, more } from "./forms.js";
-import { listing, muted, remark } from "./parts.js";
+import { muted, remark } from "./parts.js";
 import { date, number, t } from "./text.js";
+import { table } from "./views.js";
 
 /** @param {State} state @param {Deployment} deployment @param {() => unknown} ended */
 export function scale(state, { name, wanted, options }, ended) {
@@ -46,12 +47,10 @@ export function scale(state, { name, wanted, options }, ended) {
   });
 }
 
-/** @param {State} state @param {Deployment[]} deployments */
-export function scalingTable(state, deployments) {
-  const rows = deployments.flatMap((one) => (one.scaling ? [{ ...one, ...one.scaling }] : []));
-  if (rows.length === 0) return null;
-  return listing(state, { title: t("Scaling with the load"), rows, words: (row) => [row.name] }, [
-    [t("Name"), (row) => row.name],
+/** @param {Deployment} deployment */
+export function scalingTable({ scaling, wanted, options }) {
+  if (!scaling) return null;
+  return table(t("Scaling with the load"), { rows: [{ ...scaling, wanted, options }] }, [
     [t("Minimum"), (row) => number(row.wanted), "number"],
     [t("Now"), (row) => number(row.replicas), "number"],
     [t("Maximum"), (row) => number(row.options.max_replicas), "number"],

@@ -1,9 +1,10 @@
 // @ts-check
-// Shows a new secret once, with a command that uses it.
+// Shows a new secret once, with code that uses it.
 
-import { endpoint, list, session } from "./api.js";
+import { list, session } from "./api.js";
 import { button, h } from "./dom.js";
-import { copyable, inform, muted, panel } from "./parts.js";
+import { examples, modelSnippets, pairSnippets, readSnippets } from "./examples.js";
+import { copyable, inform, panel } from "./parts.js";
 import { isPending } from "./policy.js";
 import { allows } from "./project-key.js";
 import { allRoutes } from "./routes.js";
@@ -20,9 +21,10 @@ export function showSecret(key, project) {
     (model) => {
       const usable = allows(expected, "chat") ? model : null;
       const path = key.roles.length > 0 ? "/admin/v1/whoami" : "/v1/key";
+      const bearer = usable ? modelSnippets("chat", usable, key.key) : readSnippets(path, key.key);
       return [
         !model && allows(expected, "chat") && warning(t("No language model is deployed for this key.")),
-        example(key.access_key ? python(key.access_key, key.key, usable) : curl(key.key, usable, path)),
+        examples(key.access_key ? pairSnippets(key.access_key, key.key, usable) : bearer),
       ];
     },
   );
@@ -39,7 +41,7 @@ export function showSecret(key, project) {
         null,
         t("Izar cannot show it again."),
         " ",
-        isPending(key.policy) && t("It works once an auditor has approved it under Keys."),
+        isPending(key.policy) && t("It works once an auditor has approved it under API keys."),
       ),
       hasExpired && warning(t("This key or its project has already expired.")),
       key.access_key && copyable(t("Access key"), key.access_key),
@@ -53,45 +55,8 @@ export function showSecret(key, project) {
 /** @param {string} text */
 const warning = (text) => h("p", { class: "warning" }, text);
 
-/** @param {string} command */
-export function example(command) {
-  const hint = t(
-    "If your system does not trust the cluster's CA, first set SSL_CERT_FILE to the CA's certificate file.",
-  );
-  return h(
-    "div",
-    { id: "snippet" },
-    copyable(t("Try it in a shell"), command),
-    location.protocol === "https:" && muted(hint),
-  );
-}
-
 /**
- * Chats with `model`, or else reads `path`.
- * @param {string} secret
- * @param {string | null} [model]
- */
-export function curl(secret, model, path = "/v1/key") {
-  const lines = [`curl ${endpoint()}${model ? "/v1/chat/completions" : path}`, `-H "Authorization: Bearer ${secret}"`];
-  // Without `max_tokens`, a request reserves the model's whole context from the quota.
-  const body = { model, max_tokens: 32, messages: [{ role: "user", content: "Hello" }] };
-  if (model) lines.push('-H "Content-Type: application/json"', `-d '${JSON.stringify(body)}'`);
-  return lines.join(" \\\n  ");
-}
-
-/** @param {string} accessKey @param {string} secret @param {string | null} model */
-function python(accessKey, secret, model) {
-  return [
-    "python3 - <<'END'",
-    "from izar_client import Client  # pip install ./clients/python",
-    `client = Client("${accessKey}", "${secret}", "${endpoint()}")`,
-    model ? `print(client.chat.complete(model="${model}", prompt="Hello", max_tokens=32))` : "print(client.models())",
-    "END",
-  ].join("\n");
-}
-
-/**
- * A language model that these scopes allow, preferably one that is ready.
+ * A language model that these scopes allow, preferably one that is ready, and then not the test model.
  * @param {Policy[]} policies
  */
 async function chatModel(policies) {
@@ -108,5 +73,7 @@ async function chatModel(policies) {
       deployments.some((one) => targets.some((to) => to.deployment === one.name) && chatting.has(one.revision)) &&
       policies.every((policy) => policy.models?.includes(name) ?? true),
   );
+  const tests = new Set(models.filter((model) => model.architecture === "echo").map((model) => model.revision));
+  allowed.sort((a, b) => Number(tests.has(a.revision)) - Number(tests.has(b.revision)));
   return (allowed.find((one) => one.ready > 0) ?? allowed.at(0) ?? route)?.name ?? null;
 }

@@ -34,7 +34,7 @@ const IS_NAME = /^[^\s,]+(?:, [^\s,]+)*$/;
 const LABELS = new Map(
   Object.entries({
     burst: "Burst",
-    cache_bytes: "Cache (MiB)",
+    cache_bytes: "KV cache (MiB)",
     calls_per_day: "Calls per day",
     concurrent_requests: "Requests at once",
     "constraints.labels": "Only on agents with these labels",
@@ -43,7 +43,7 @@ const LABELS = new Map(
     deadline_ms: "Deadline (ms)",
     device: "Device",
     display_name: "Display name",
-    draft: "Draft",
+    draft: "Speculative decoding",
     engine: "Engine",
     engine_options: "Engine options",
     idle_after_s: "Unload when idle for (s)",
@@ -64,6 +64,7 @@ const LABELS = new Map(
     replicas: "Replicas",
     requests_per_second: "Requests per second",
     roles: "Roles",
+    rounding: "Rounding to 4 bits",
     scale_down_after_s: "Drain when unneeded for (s)",
     scale_up_after_s: "Add after waiting for (s)",
     service: "Guard service",

@@ -14,6 +14,9 @@ export function t(english, ...values) {
 /** Picks from a pair of texts in English and Chinese. */
 export const pick = (pair) => pair?.[language === "zh-CN" ? 1 : 0];
 
+/** Translates words, and lists them with the language's own comma. @param {string[]} words */
+export const enumerate = (words) => words.map((word) => t(word)).join(language === "zh-CN" ? "、" : ", ");
+
 /** A key can expire later than a browser can count. */
 const LATEST_MS = Date.UTC(9998, 11, 30);
 

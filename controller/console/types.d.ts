@@ -2,6 +2,7 @@
 
 type Child = Node | string | number | false | null | undefined | Child[];
 type Fields = Record<string, unknown>;
+type Kind = "chat" | "embedding" | "rerank" | "speech";
 type Role = "system" | "security" | "audit";
 
 /** A heading, a cell, and optionally a class. `false` leaves the column out. */
@@ -14,6 +15,8 @@ interface State {
   roles: Role[];
   /** Only administrators have it. */
   site: Site;
+  /** Why `site` is out of date. */
+  error: string | null;
   allowsChanges: boolean;
   /** The text in the filter box, and how many rows a table shows. */
   find: string;
@@ -25,6 +28,8 @@ interface State {
   notify(text: Child, isError?: boolean): void;
   redraw(): void;
   refresh(): Promise<void>;
+  /** Opens another page at once, so that a notice can follow. */
+  visit(hash: string): void;
   /** Builds the page anew. */
   reopen(): void;
   /** Returns to the sign-in form. */
@@ -32,6 +37,10 @@ interface State {
 }
 
 interface Page {
+  /** Of a page about one thing, below the menu's entry. */
+  title?: string;
+  /** Overrides the menu's entry. */
+  hasFilter?: () => boolean;
   /** Built once, so it can hold forms. */
   fixed?: Child;
   /** Drawn below that after every change of the state. */
@@ -72,11 +81,53 @@ interface Site {
   site: string;
   node: string;
   leader: string | null;
-  partner: { site: string } | null;
-  counts: { gpus: [number, number] };
-  deployments: { rows: { name: string }[] };
+  partner: { site: string; connected: boolean } | null;
+  controllers: { state: string }[];
+  /** How many are fine, and how many there should be. */
+  counts: Record<"agents" | "workers" | "gpus", [number, number]>;
+  deployments: { rows: DeploymentRow[]; total: number };
+  workers: { rows: WorkerRow[]; total: number };
+  alerts: { rows: { status: string }[] };
+  firing: number;
+  /** The tables have only the rows that matched the filter box. */
+  isFiltered?: boolean;
+  points: Fields[];
+  current: Fields | null;
   now_ms: number;
   requests: { rows: Turn[]; total: number };
+}
+
+interface DeploymentRow {
+  name: string;
+  architecture: string | null;
+  ready: number;
+  /** Replicas with old settings that serve in place of missing ones. */
+  serving_outdated?: number;
+  wanted: number;
+  queued: number;
+  p95_ms: number | null;
+  detail: string;
+}
+
+interface WorkerBase {
+  worker: string;
+  agent: string;
+  state: string;
+  restarts: number;
+  detail: string;
+  outdated?: boolean;
+}
+
+/** A worker in the overview. */
+interface WorkerRow extends WorkerBase {
+  running: number;
+  max_batch: number;
+}
+
+/** A worker in its deployment. */
+interface Replica extends WorkerBase {
+  retiring?: boolean;
+  cards: number[];
 }
 
 interface Policy {
@@ -167,11 +218,13 @@ interface OwnKey extends Account {
   resets_ms: number;
 }
 
-/** An entry of `GET /v1/models`. Only language models have `ready`, and only adapters `parent`. */
+/** An entry of `GET /v1/models`. Language models have `ready`, adapters `parent`, and others `task` and `available`. */
 interface ServedModel {
   id: string;
   max_model_len: number;
   ready?: boolean;
+  task?: Kind;
+  available?: boolean;
   parent?: string;
   input_modalities?: string[];
 }
@@ -191,12 +244,14 @@ interface Model {
 
 interface Deployment {
   name: string;
+  model: string;
   revision: string;
   wanted: number;
   ready: number;
   aliases: string[];
   device: string;
   quant: string;
+  rounding?: string;
   split: number;
   threads?: number;
   max_batch: number;
@@ -211,6 +266,10 @@ interface Deployment {
     lacks_room: boolean;
     last: { from: number; to: number; reason: string; at_ms: number } | null;
   };
+  asleep: boolean;
+  workers: Replica[];
+  failed_change?: { reason: string; reverted: boolean };
+  unmet: string;
   blocked: string;
   notes: string[];
   warnings?: string[];
@@ -249,6 +308,7 @@ interface Layout {
   fits: boolean;
   default: boolean;
   weight_bytes: number;
+  step_bytes: number;
   context: number;
   requests: number;
 }
@@ -260,6 +320,7 @@ interface Plan {
 
 interface Download {
   model: string;
+  name: string;
   state: string;
   done: number;
   total: number;

@@ -2,22 +2,23 @@
 
 import { change } from "./api.js";
 import { button, confirm, field, h, help, linked, told } from "./dom.js";
+import { icon } from "./icons.js";
 import { reworded } from "./messages.js";
-import { plot } from "./plot.js";
-import { date, duration, gibibytes, latency, number, pick, t, time, withUnit } from "./text.js";
+import { date, duration, gibibytes, number, pick, size, t, time, withUnit } from "./text.js";
 
 /** The maximum, which sets no limit: the drain cuts no answer, like `izar agents drain` without `--within`. */
 const DRAIN_MS = 86_400_000;
 
-const GOOD = ["leader", "follower", "connected", "ready", "healthy", "finished", "resolved", "active", "fits"];
-const BAD = ["unreachable", "disconnected", "agent_away", "backoff", "quarantined", "failed", "abandoned", "firing", "too large"];
-const NEUTRAL = ["running", "cancelled", "silenced", "unknown", "this site", "revoked", "hosted"];
+const GOOD = ["leader", "follower", "connected", "ready", "healthy", "finished", "resolved", "active", "fits", "yes"];
+const BAD = ["unreachable", "disconnected", "agent_away", "backoff", "quarantined", "failed", "abandoned", "firing", "too large", "no", "lacking", "unavailable"];
+const NEUTRAL = ["running", "cancelled", "silenced", "unknown", "this site", "revoked", "hosted", "away", "retired", "not needed", "asleep", "stopped", "unloaded", "request", "event"];
+const NOTED = ["change", "starting", "updating", "one replica fits", "downloaded, not deployed"];
 /** States whose names in the API are not the ones that people read. */
 const NAMES = { agent_away: "agent disconnected", backoff: "back-off" };
 
 /** A state as a word with a colour. */
 export function badge(state) {
-  const tones = { good: GOOD, bad: BAD, neutral: NEUTRAL };
+  const tones = { good: GOOD, bad: BAD, neutral: NEUTRAL, noted: NOTED };
   const tone = Object.keys(tones).find((name) => tones[name].includes(state)) ?? "warn";
   return h("span", { class: `badge ${tone}` }, t(NAMES[state] ?? state));
 }
@@ -25,18 +26,21 @@ export function badge(state) {
 export const meter = (value, max, label) =>
   h("span", { class: "gauge" }, h("progress", { value: value ?? 0, max, "aria-hidden": "true" }), label);
 
+/** What stands in place of content that does not exist yet. @param {string} text */
+export const empty = (text) => h("div", { class: "empty" }, icon("tray"), h("p", null, linked(text)));
+
 /**
  * A table. A column is a heading, a function that returns the cell, and optionally a class.
  * @template Row @param {string} title @param {{rows: Row[], total?: number}} content @param {Column<Row>[]} columns
  */
-export function table(title, { rows, total = rows.length }, columns, empty = t("Nothing to show.")) {
+export function table(title, { rows, total = rows.length }, columns, none = t("Nothing to show.")) {
   const shown = columns.filter(Boolean);
   const cells = (row) => shown.map(([name, cell, kind]) => h("td", { class: kind, "data-name": name }, cell(row)));
   const note = total > rows.length && t("{0} of {1}. Use the filter to find the others.", rows.length, number(total));
   return h("section", { class: "card" },
-    h("div", { class: "row" }, h("h2", null, title), h("span", { class: "muted" }, note)),
+    h("div", { class: "row spread" }, h("h2", null, title), note && h("span", { class: "muted" }, note)),
     rows.length === 0
-      ? h("p", { class: "muted" }, linked(empty))
+      ? empty(none)
       : h("div", { class: "scroll", tabindex: 0 }, h("table", null,
           h("thead", null, h("tr", null, shown.map(([name, , kind]) => h("th", { class: kind }, name)))),
           h("tbody", null, rows.map((row) => h("tr", { "data-about": about(row) }, cells(row)))))));
@@ -50,78 +54,58 @@ function action(state, question, act) {
   return button(question.verb, () => confirm(question, (values) => act(values).then(state.refresh)));
 }
 
-export function overview(state) {
-  const { site } = state;
-  const answering = site.controllers.filter((one) => one.state !== "unreachable").length;
-  const tile = (label, page, value, isFine) =>
-    h("a", { class: `card tile ${isFine ? "" : "bad"}`, href: `#${page}` }, h("span", null, label), h("b", null, value));
-  const count = (label, page, [fine, all]) => tile(label, page, `${number(fine)} / ${number(all)}`, fine >= all);
-  const plots = [
-    { title: t("Requests per second"), series: [[t("all"), "requests"], [t("errors"), "errors"], [t("refusals"), "refusals"]] },
-    { title: t("Time to first token (ms)"), series: [["p50", "p50_ms"], ["p95", "p95_ms"]] },
-    { title: t("Tokens per second"), series: [[t("generated"), "tokens"]] },
-    { title: t("Requests in progress"), series: [[t("running"), "running"], [t("queued"), "queued"]] },
-  ];
-  const firing = site.alerts.rows.filter((alert) => alert.status === "firing");
-  return [
-    h("div", { class: "tiles" },
-      site.partner && count(t("Sites up"), "overview", [site.partner.connected ? 2 : 1, 2]),
-      count(t("Controllers up"), "overview", [answering, site.controllers.length]),
-      count(t("Agents connected"), "agents", site.counts.agents),
-      count(t("Workers ready"), "models", site.counts.workers),
-      count(t("GPUs healthy"), "gpus", site.counts.gpus),
-      tile(t("Alerts firing"), "alerts", number(site.firing), site.firing === 0)),
-    firing.length > 0 && alertTable(state, { rows: firing.slice(0, 3) }),
-    h("div", { class: "pairs" },
-      plots.map((one) => plot(one, site, state.redraw)),
-      table(t("Controllers"), { rows: site.controllers }, [
-        [t("Name"), (row) => row.node],
-        [t("State"), (row) => badge(row.state)],
-        [t("Version"), (row) => row.version],
-        [t("Requests"), (row) => number(row.running), "number"],
-      ]),
-      sites(site)),
-  ];
+export function controllers(site) {
+  return table(t("Controllers"), { rows: site.controllers }, [
+    [t("Name"), (row) => row.node],
+    [t("State"), (row) => badge(row.state)],
+    [t("Version"), (row) => row.version],
+    [t("Requests"), (row) => number(row.running), "number"],
+  ]);
 }
 
 /** A row's detail in the reader's language. A figure, such as "p95 120 ms", needs no translation. */
-const cause = (message) => (/[a-z]{3}/.test(message ?? "") ? told(reworded({ message })) : message);
+export function cause(message) {
+  // An agent's own words for this read like a second download.
+  const [, percent, mb] = /(?:^|fetching; )model files: (\d+) % of (\d+) MB$/.exec(message) ?? [];
+  if (mb) return t("Copying the model to the agent: {0} % of {1}", percent, size(mb * 1e6));
+  return /[a-z]{3}/.test(message ?? "") ? told(reworded({ message })) : message;
+}
 
-function sites({ site, partner }) {
+/** The other site's standing, or the state of its link once it has joined. */
+function partnerState(partner, standing) {
+  if (standing === "away" || standing === "expected") return standing;
+  if (partner.connected) return "connected";
+  return partner.declared_lost ? "declared lost" : "unreachable";
+}
+
+export function sites(overview) {
+  const { site, partner, site_standing: standing, alone = [] } = overview;
+  const verdict = (row) => alone.find((one) => one.site === row.site);
   const rows = [{ site, state: "this site" }];
-  if (partner) {
-    const absence = partner.declared_lost ? "declared lost" : "unreachable";
-    rows.push({ ...partner, state: partner.connected ? "connected" : absence });
-  }
+  if (partner) rows.push({ ...partner, state: partnerState(partner, standing?.standing) });
+  for (const retired of standing?.retired_sites ?? []) rows.push({ site: retired.site, state: "retired" });
   return table(t("Sites"), { rows }, [
     [t("Name"), (row) => row.site],
     [t("State"), (row) => badge(row.state)],
     partner && [t("Behind"), (row) => row.outgoing && withUnit(row.outgoing.lag_ms / 1000, "s"), "number"],
-    partner && [t("Detail"), (row) => cause(row.problems?.[0]), "wrap"],
+    partner && [t("Could carry on alone"), (row) => row.state !== "retired" && badge(verdict(row)?.answer ?? "unknown")],
+    partner && [t("Detail"), (row) => cause(row.problems?.[0] ?? verdict(row)?.unchecked), "wrap"],
   ]);
 }
 
-export function models({ site }, deploymentActions, workerActions) {
-  return [
-    table(t("Deployments"), site.deployments, [
-      [t("Name"), (row) => row.name],
-      [t("Architecture"), (row) => row.architecture],
-      [t("Replicas ready"), (row) => meter(row.ready, row.wanted, `${row.ready} / ${row.wanted}`)],
-      [t("Queued"), (row) => number(row.queued), "number"],
-      [t("First token, p95"), (row) => latency(row.p95_ms), "number"],
-      [t("Detail"), (row) => cause(row.detail), "wrap"],
-      deploymentActions && [t("Actions"), deploymentActions, "actions"],
-    ], t("No deployments. Deploy a model of the library.")),
-    table(t("Workers"), site.workers, [
-      [t("Name"), (row) => row.worker],
-      [t("Agent"), (row) => row.agent],
-      [t("State"), (row) => badge(row.state)],
-      [t("Batch"), (row) => meter(row.running, row.max_batch, `${row.running} / ${row.max_batch}`)],
-      [t("Restarts"), (row) => number(row.restarts), "number"],
-      [t("Detail"), (row) => cause(row.detail), "text"],
-      workerActions && [t("Actions"), workerActions, "actions"],
-    ]),
-  ];
+/** What each site would lack without the other. Nothing is shown if they lack nothing. */
+export function lacks(overview) {
+  const { alone = [] } = overview;
+  const spare = (site) => (name) => ({ name: `${site}/weights/${name}`, state: "not needed" });
+  const rows = alone.flatMap((one) => [
+    ...one.lacks.map((lack) => ({ ...lack, state: lack.accepted ? "accepted" : "lacking" })),
+    ...one.other_weights.map(spare(one.site)),
+  ]);
+  return rows.length > 0 && table(t("What a site lacks"), { rows }, [
+    [t("Name"), (row) => row.name],
+    [t("State"), (row) => badge(row.state)],
+    [t("Detail"), (row) => cause(row.cause), "wrap"],
+  ]);
 }
 
 export function agents(state) {
@@ -161,7 +145,7 @@ export function gpus({ site }) {
     [t("Temperature"), (row) => withUnit(row.temperature_c, "°C"), "number"],
     [t("Type"), (row) => row.name],
     [t("Detail"), (row) => cause(row.detail), "text"],
-  ]);
+  ], site.counts.gpus[1] > 0 ? undefined : t("No agent has a GPU, so models run on CPUs."));
 }
 
 export function alerts(state) {
@@ -187,7 +171,7 @@ export function alerts(state) {
   ];
 }
 
-function alertTable(state, rows) {
+export function alertTable(state, rows) {
   const describe = ({ rule, status, detail }) => {
     const { title, advice } = state.rules.find((known) => known.name === rule) ?? {};
     const next = status === "firing" && pick(advice)?.replaceAll("`", "");
@@ -210,7 +194,7 @@ function alertTable(state, rows) {
     [t("Severity"), (row) => t(row.severity)],
     [t("Duration"), (row) => duration(state.site.now_ms - row.since_ms), "number"],
     state.may("system") && [t("Actions"), silence, "actions"],
-  ]);
+  ], state.find.trim() ? undefined : t("No alerts."));
 }
 
 export function usage({ site }) {
@@ -228,11 +212,11 @@ export function usage({ site }) {
 /** @returns {Column<Turn>[]} */
 export function requestColumns(when = time) {
   return [
-    [t("Request"), (row) => h("a", { href: `#requests/${row.turn}` }, h("code", null, row.turn))],
+    [t("Request"), (row) => h("a", { href: `#requests/${row.turn}` }, h("code", null, row.turn)), "id"],
     [t("Arrived"), (row) => when(row.arrived_ms)],
     [t("State"), (row) => badge(row.outcome)],
-    [t("Deployment"), (row) => row.deployment],
-    [t("Project"), (row) => row.project],
+    [t("Deployment"), (row) => row.deployment, "wrap"],
+    [t("Project"), (row) => row.project, "wrap"],
     [t("Tokens in"), (row) => `${row.is_reservation ? "≤ " : ""}${number(row.prompt_tokens)}`, "number"],
     [t("Tokens out"), (row) => number(row.completion_tokens), "number"],
     [t("Waited"), (row) => withUnit(row.waited_ms, "ms"), "number"],

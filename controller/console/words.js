@@ -6,7 +6,7 @@ import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, form, h } from "./dom.js";
 import { choice, lines, several } from "./forms.js";
 import { Loaded, inform, listing, muted, panel, remark, toolbar } from "./parts.js";
-import { number, size, t } from "./text.js";
+import { enumerate, number, size, t } from "./text.js";
 import { table } from "./views.js";
 
 /** @typedef {{project: string, version: string, bytes: number}} Summary */
@@ -162,7 +162,7 @@ function outcome({ terms, numbers = [], warnings, input, output }) {
       [t("What passes"), (row) => row.passed || muted(t("nothing")), "wrap"],
     ]),
     numbers.length > 0 &&
-      h("p", null, t("Personal numbers in the list: {0}", numbers.map((kind) => t(kind)).join(", "))),
+      h("p", null, t("Personal numbers in the list: {0}", enumerate(numbers))),
     warnings.map((warning) => h("p", { class: "warning" }, remark(warning))),
   ];
 }

@@ -16,11 +16,14 @@ export const DETAILS = {
   "is still checking its GPUs": "仍在检查 GPU",
   "is unhealthy ({0})": "状态异常（{*0}）",
   "is too old for the format {0}; upgrade it": "版本过旧，不支持 {0}，请升级",
+  "is too old for calibrated rounding; upgrade it, or use --rounding plain":
+    "版本过旧，不支持校准舍入，请升级，或把舍入方式设为 plain",
   "cannot use its GPUs ({0})": "无法使用其 GPU（{*0}）",
   "has no GPU": "没有 GPU",
   "has no label {0}": "没有标签 {0}",
   "has {0} free GPUs of {1} needed": "有 {0} 张空闲 GPU，需要 {1} 张",
   "has {0} MiB of free memory of {1} MiB needed": "空闲内存为 {0} MiB，需要 {1} MiB",
+  "to make room, lower --cache-mib of {0} from {1}": "可调低 {0} 的缓存（现为 {1} MiB）以腾出内存",
   "has room for {0} MiB of model files of {1} MiB needed (see izar models prune)":
     "磁盘只能容纳 {0} MiB 的模型文件，需要 {1} MiB（可执行 izar models prune 清理）",
   "has {0} MiB free on {1} of {2} MiB needed": "{1} 的空闲显存为 {0} MiB，需要 {2} MiB",
@@ -54,7 +57,7 @@ export const DETAILS = {
   "{0} (which rounds attention and shared experts to 4 bits too)": "{*0}（注意力层和共享专家也会量化为 4 位）",
   "with --max-context {0}": "把上下文长度设为 {0}",
   "with --max-batch {0}": "把并发请求数设为 {0}",
-  "with --cache-mib {0}": "把缓存设为 {0} MiB",
+  "with --cache-mib {0} on an otherwise empty server": "在没有其他模型服务的服务器上把缓存设为 {0} MiB",
   "on a server with {0} such GPUs": "改用有 {0} 张同型号 GPU 的服务器",
   "--cache-mib {0}": "把缓存设为 {0} MiB",
   "--split {0}": "为每个副本分配 {0} 张 GPU",
@@ -81,9 +84,22 @@ export const DETAILS = {
   "the card did not answer within engine.card_timeout_s": "GPU 未在 engine.card_timeout_s 内响应",
   "a card or a sum over NCCL did not return within engine.card_timeout_s":
     "GPU 或 NCCL 归约未在 engine.card_timeout_s 内返回",
+  "PCIe ACS or the IOMMU can block sums between cards: turn them off, or set NCCL_P2P_DISABLE=1 for the agent":
+    "PCIe ACS 或 IOMMU 可能阻断 GPU 之间的归约，请将其关闭，或为节点代理设置 NCCL_P2P_DISABLE=1",
   "this agent {0}": "该节点代理{*0}",
   "cannot start {0}: {1}": "无法启动 {0}：{*1}",
   "loading the model": "正在加载模型",
+  "calibrating: {0} of {1} layers": "正在校准：共 {1} 层，已完成 {0} 层",
+  "calibrating has made no progress for {0} s": "校准已有 {0} 秒没有进展",
+  "calibration: {0}": "校准失败：{*0}",
+  "its process died": "校准进程异常退出",
+  "the tokenizer makes no tokens of the text; deploy with --rounding plain":
+    "分词器无法对校准文本分词，请把舍入方式设为 plain 后部署",
+  "the tokenizer makes token {0}, but the model has only {1}": "分词器生成了 token {0}，但模型只有 {1} 个 token",
+  "loading the n-gram tables: {0} of {1} MiB": "正在加载 n-gram 表：共 {1} MiB，已完成 {0} MiB",
+  "loading the n-gram tables has made no progress for {0} s": "n-gram 表的加载已有 {0} 秒没有进展",
+  "the n-gram tables need {0} MiB of host memory, but {1} MiB are free, so they stay on disk, and the disk sets the speed":
+    "n-gram 表需要 {0} MiB 的主机内存，但空闲内存只有 {1} MiB，因此从磁盘读取，推理速度取决于磁盘",
   "the model was not loaded within {0} s": "模型未能在 {0} 秒内加载完成",
   "loading has made no progress for {0} s": "模型加载已有 {0} 秒没有进展",
   "the model cannot be loaded: {0}": "无法加载模型：{*0}",
@@ -164,9 +180,33 @@ export const DETAILS = {
   "calls_per_day: {0} / {1}": "今日已调用 {0} 次，配额为 {1} 次",
   "tokens_per_day: {0} / {1}": "今日已使用 {0} 个 token，配额为 {1} 个",
 
+  // Whether a site could carry on alone.
+  "the other site does not answer": "对端站点没有响应",
+  "a site runs a version before 0.5.0, which cannot be asked": "有站点的版本低于 0.5.0，无法检查",
+  "a controller did not answer in time": "有控制器未及时响应",
+  "a controller is slow, or has no quorum": "有控制器响应缓慢，或失去了多数派",
+  "it has not received the latest changes": "尚未收到最新的变更",
+  "it has not received all of the other site's data yet": "尚未收到对端站点的全部数据",
+  "none of its controllers takes requests": "其控制器均不接受请求",
+  "the other site has wrapped nothing under key {0}": "对端站点尚未用密钥 {0} 封装过样本，无法核对",
+  "not all KMS keys have been tried yet": "尚未检查完全部 KMS 密钥",
+  "on controller {0}, {1}": "控制器 {0}：{*1}",
+  "controller {0} cannot unwrap a data key, so the sites may have different keys named {1}: {2}":
+    "控制器 {0} 无法解封数据密钥，两个站点名为 {1} 的密钥可能不同：{*2}",
+  "the settings of controller {0} have no hosted model {1}": "控制器 {0} 的配置中没有托管模型 {1}",
+  "no controller has the weights of deployment {0}": "各控制器都没有模型服务 {0} 的权重",
+  "no controller has the weights of this previous revision": "各控制器都没有这一旧模型版本的权重",
+  "there is no room for deployment {0}: {1}": "没有足够的资源运行模型服务 {0}：{*1}",
+  "deployment {0} has {1} of {2} replicas ready": "模型服务 {0} 的 {2} 个模型副本中有 {1} 个就绪",
+  "deployment {0} cannot answer yet": "模型服务 {0} 尚不能处理请求",
+  "no site has the lack {0}; use its whole name, as izar sites shows it":
+    "没有站点存在缺项{0}。请使用 izar sites 显示的完整名称",
+
   // The other site.
   "this controller's configuration has no [partner]; add it, or declare the other site lost":
     "该控制器的配置中没有 [partner]。请添加，或宣告对端站点失效",
+  "controller {0}: site {1} is retired and cannot return; destroy its disks. A new site needs another name":
+    "控制器 {0}：站点 {1} 已退役，无法重新加入，请销毁其磁盘。新站点须使用其他名称",
   "site {0} answers, but has no quorum": "站点 {0} 有响应，但失去了多数派",
   "controller {0}: its clock differs by {1} ms; check NTP at both sites":
     "控制器 {0} 的时钟偏差为 {1} 毫秒，请检查两个站点的 NTP",
@@ -174,8 +214,13 @@ export const DETAILS = {
     "控制器 {0} 的版本为 {1}，本控制器为 {2}。请完成升级",
   "the leader could not read {0} stored texts, such as one of {1} in project {2}; repair or restore the tenant's storage, or delete the conversations":
     "Leader 无法读取 {0} 条已保存的文本，如项目 {2} 的 {1}。请修复或恢复该租户的存储，或删除这些对话",
-  "{0} exceeded its quota on {1}; a site may have served while it was declared lost":
-    "{*0} 在 {1} 超出配额，可能有站点在被宣告失效期间仍在提供服务",
+  "{0} audit records of earlier lives have not arrived from site {1}; keep its disks and backups":
+    "还有 {0} 条以往各代的审计记录未从站点 {1} 传来。请保留该站点的磁盘和备份",
+  "{0} exceeded its quota on {1}, with {2} of {3} {4}": "{*0} 在 {1} 超出配额，已用 {2}，限额 {3}（{*4}）",
+  "unless the quota was lowered, a site had spent a part that the other could not know of when it took over. See: izar usage":
+    "如果配额没有调低过，则是一个站点接管时，另一站点已用掉一部分配额而未能同步",
+  calls: "调用次数",
+  tokens: "Token 数",
   "key {0}": "API Key {0}",
   "project {0}": "项目 {0}",
 };

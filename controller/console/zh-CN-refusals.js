@@ -26,7 +26,11 @@ export const REFUSALS = {
   // Warnings about a change.
   "this stops the only replica of {0}, because there is no room for a second; requests are refused while the old worker finishes its answers, for up to 15 minutes, and until the new worker is ready":
     "资源不足以同时运行新旧 worker，此变更会先停止 {0} 唯一的模型副本；旧 worker 完成剩余回答期间（最多 15 分钟）以及新 worker 就绪前，请求会被拒绝",
-  "this stops every replica of {0} at this site": "此变更会停止 {0} 在本站点的全部模型副本",
+  "{0} goes to CPUs, although GPUs are free; to use them, add {1} to the same command":
+    "{0} 将在 CPU 上运行，但仍有空闲的 GPU。如需使用 GPU，请在原命令中加上 {1}",
+  "this stops every replica of {0}": "此变更会停止 {0} 的全部模型副本",
+  "the n-gram tables need {0} MiB of host memory on {1}, but {2} MiB are free, so they may stay on disk, and then the disk sets the speed":
+    "n-gram 表需要 {1} 上 {0} MiB 的主机内存，但空闲内存只有 {2} MiB，因此可能留在磁盘上，届时推理速度取决于磁盘",
   "there are adapters for the model that {0} served before; unless this one has the same weights, they will fail or answer poorly, so give a merged or retrained model its own --name": "{0} 原先的模型带有 LoRA 适配器；除非新模型的权重与之相同，否则这些适配器会失效或回答质量下降。请为合并或重新训练过的模型另起名称（--name）",
   "{0} changes from {1} to {2}; requests that need the old kind will fail":
     "{0} 将由{*1}变为{*2}，依赖原类型的请求将会失败",
@@ -40,7 +44,7 @@ export const REFUSALS = {
   "{0} is not a turn id: `turn_` and 32 hexadecimal digits are needed":
     "{0}不是请求 ID，应为 turn_ 加 32 位十六进制数字",
   "{0} is not in {1}..={2}": "{0} 超出范围，应为 {1} 至 {2}",
-  "{0} is not 0 (the default) or in {1}..={2}": "{0} 超出范围，应为 0（默认值）或 {1} 至 {2} 字节",
+  "{0} is not 0 or in {1}..={2}": "{0} 超出范围，应为 0 或 {1} 至 {2} 字节",
   "{0} is more than {1}": "{0} 超过上限 {1}",
   "{0} is not one of {1}": "{0}无效，可选值为 {1}",
   "{0} has {1} characters; use at most {2}": "{0}有 {1} 个字符，最多允许 {2} 个",
@@ -149,6 +153,7 @@ export const REFUSALS = {
     "{0} 正在使用版本 {1}，而 {2} 的最新版本是 {3}。请指定版本（izar models deploy {4} --name {5} …），或只调整副本数（izar models scale {6} N）",
   "replicas ({0}) is more than max_replicas ({1}); raise the maximum with izar models set --max-replicas, or remove it with 0":
     "副本数 {0} 超过自动扩容上限 {1}，请调高或取消该上限",
+  "only language models on Izar's own engine can be calibrated": "只有内置引擎上的语言模型可以校准",
   "only language models can be split; use 1": "只有语言模型可以切分，请填写 1",
   "{0} labels, but at most {1} are allowed": "有 {0} 个标签，最多允许 {1} 个",
   "{0} is empty, longer than {1} bytes or not printable": "{0} 为空、超过 {1} 字节，或含有不允许的字符",
@@ -219,7 +224,29 @@ export const REFUSALS = {
     "在线的节点代理都没有引擎 {0}（现有：{1}）。请在 agent.toml 的 [engines] 中添加，并在运行该模型的站点部署",
   "engine: {0} {1}": "推理引擎：{0} {*1}",
 
+  // Addresses of models on hubs.
+  "this address names no model; use that of a model's page, which has OWNER/NAME":
+    "该地址不指向模型。请使用模型页面的地址，其中应含有 OWNER/NAME",
+  "this is the address of a data set; use that of a model": "这是数据集的地址，请使用模型的地址",
+  "this is the address of a space, which is an application; use that of a model":
+    "这是在线应用（Space 或创空间）的地址，请使用模型的地址",
+  "this is not the address of a web page; copy it again, or give OWNER/NAME":
+    "这不是网页地址。请重新复制，或填写 OWNER/NAME",
+  "{0} is neither Hugging Face nor ModelScope; if it is a mirror, give OWNER/NAME, and name the mirror in HF_ENDPOINT or MODELSCOPE_ENDPOINT":
+    "{0} 不是 Hugging Face 或 ModelScope。如果它是镜像站，请填写 OWNER/NAME，并用 HF_ENDPOINT 或 MODELSCOPE_ENDPOINT 指定镜像站",
+  "a hub's address has no user, password or port; a token belongs in HF_TOKEN or MODELSCOPE_API_TOKEN":
+    "模型仓库的地址不能带用户名、口令或端口。令牌请通过 HF_TOKEN 或 MODELSCOPE_API_TOKEN 设置",
+  "of the files in a repository's folders, only GGUF files can be pulled; use the address of the model's page":
+    "仓库子目录中的文件只有 GGUF 可以拉取。请使用模型页面的地址",
+  "the address has {0} bytes; the limit is {1}": "地址长 {0} 字节，上限为 {1}",
+  "the address names two revisions or two files; remove one": "地址中指定了两个版本或两个文件，请去掉一个",
+  "{0} is not a branch, tag or commit": "{0} 不是有效的分支、标签或提交",
+  "the model is named with the revision {0}, but {1} is asked for; leave out one":
+    "模型的名称或地址中已指定版本 {0}，与另外填写的 {1} 不一致。请去掉一个",
+
   // Routes.
+  "{0} cannot name a route; use at most 96 of a-z A-Z 0-9 . _ - and begin with a letter or digit":
+    "{0}不能用作路由名称。请使用不超过 96 个字母、数字或 . _ -，并以字母或数字开头",
   "route {0}: {1}": "路由 {0}：{*1}",
   "there is no route {0}; see izar routes list": "路由 {0} 不存在",
   "there is no deployment {0}": "模型服务 {0} 不存在",
@@ -259,6 +286,8 @@ export const REFUSALS = {
   "the texts of {0} have been erased": "请求 {0} 的全文已擦除",
   "{0} is not an HTTP status such as 429, or a class such as 4xx":
     "{0}无效，请填写 429 这样的状态码，或 4xx 这样的范围",
+  "this site has no {0} of {1}, but it lacks some earlier records; ask the other site":
+    "本站点没有请求 {1} 的 {0}，但它尚缺少部分较早的记录。请到对端站点查询",
   "the audit trail has no {0} of {1}": "审计日志中没有请求 {1} 的 {0}",
   "{0} is not a request id; see the X-Request-Id header or izar turns list":
     "{0}不是请求 ID，请查看 X-Request-Id 响应头或 izar turns list",
@@ -266,4 +295,36 @@ export const REFUSALS = {
   "{0} (could not ask {1})": "{*0}（未能查询：{*1}）",
   "site {0}": "站点 {0}",
   "use the `next` of the previous page": "请使用上一页返回的 next",
+  "this site has been retired, and cannot serve again": "本站点已退役，不能恢复服务",
+  "site {0} is retired, so nothing waits for it, and it cannot be declared lost":
+    "站点 {0} 已退役，没有任何操作在等待它，不能再宣告其失效",
+
+  // Restoring a project's deleted items.
+  "restoring deleted items needs the audit role too, which {0} does not have":
+    "恢复已删除的数据还需要审计角色，{0} 没有该角色",
+  "cannot restore from this backup: {0}": "无法从该备份恢复：{*0}",
+  "read the deleted items in {0}": "读取 {0} 中已删除的数据",
+  "it is a backup of another cluster, {0}; this one is {1}": "该备份属于集群 {0}，而本集群是 {1}",
+  "the backup is sealed with another master key ({0}), so it is of another cluster, or from before the key was replaced; in that case, give this controller the old key as secrets.previous_master_key":
+    "该备份由另一个主密钥（{0}）加密，可能属于其他集群，或创建于更换主密钥之前。如为后者，请把旧密钥配置为该控制器的 secrets.previous_master_key",
+  "the backup has an item whose label this version cannot read": "备份中有当前版本无法识别的数据",
+  "the backup has more than {0} deleted items; choose some with --only":
+    "备份中已删除的数据超过 {0} 项，请用 --only 选择其中一部分",
+  "its content is not in the backup, which was incomplete, or left it out because the tenant has storage of its own":
+    "备份中没有其内容：备份不完整，或该租户使用独立存储",
+  "its content was in the object store, not in the backup: {0}": "其内容保存在对象存储中，不在备份内：{*0}",
+  "project {0} was removed; bring it back first with: izar projects set {1} --tenant {2}":
+    "项目 {0} 已被移除，请先在租户 {2} 下重新创建项目 {1}",
+  "this site has settings of its own, so it joins once it is at feature level 5; see: izar level":
+    "本站点已有自己的设置，须达到功能级别 5 后才会加入。请查看 izar level",
+  "this site joins once it has repeated the erasures of its restore":
+    "本站点恢复后须先重新执行擦除，完成后才会加入",
+  "this site still lacks the other site's items and erasures; wait until `izar sites` shows that it has caught up":
+    "本站点尚未收齐另一站点的数据和擦除记录，请等待同步完成",
+  "the items need {0} MiB of storage, but tenant {1} has {2} MiB left of its limit, so nothing was restored; raise its --context-mib, or choose fewer with --only":
+    "这些数据需要 {0} MiB，而租户 {1} 的存储限额只剩 {2} MiB，因此未恢复任何数据。请调高 --context-mib，或用 --only 少选一些",
+  "the project's items have changed since they were listed, so nothing was restored; run the command again":
+    "列出之后项目的数据已有变化，因此未恢复任何数据。请重新执行命令",
+  "an erasure has removed items while they were being restored; run the command again to see what is left":
+    "恢复期间有数据被擦除，请重新执行命令，查看剩余的数据",
 };

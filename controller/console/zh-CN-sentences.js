@@ -87,6 +87,9 @@ export const SENTENCES = {
   "sent no part of the answer for {0} ms": "在 {0} 毫秒内未返回任何内容",
   "cut its stream before the answer was complete": "在回答完成前中断了输出",
   "sent something other than a chat's stream of events": "返回的不是对话事件流",
+  "sent something other than a chat completion": "返回的不是对话补全结果",
+  "has refused its last {0} probes, and has answered nothing since; an operator must check the account's bill and limits":
+    "已连续拒绝 {0} 次探测，其间未回答任何请求。请检查账户的账单和限额",
 
   // Why a deployment was scaled.
   "requests kept waiting for {0} s": "请求持续排队达 {0} 秒",
@@ -107,7 +110,15 @@ export const SENTENCES = {
     "模型支持 {1} 个 token 的上下文，但缓存只能容纳约 {0} 个。完整的上下文需要{*2}",
   "nothing better fits the free memory, so the weights are rounded to {0}; see izar models plan for what {1} needs":
     "空闲内存不足以使用 {1}，权重已量化为 {*0}",
-  "4 bits (int4), which makes answers noticeably worse": "4 位（int4），回答质量会明显下降",
+  "more precision would fit beside smaller caches, so lower --cache-mib of {0} from {1}, then deploy again with --quant {2}":
+    "其他模型服务的缓存减小后可使用更高精度：请调低 {0} 的缓存（现为 {1} MiB），再以 {2} 重新部署",
+  "the default cache takes {0} MiB in each process, and holds {1} full contexts; set another size with --cache-mib":
+    "默认缓存在每个进程中占用 {0} MiB，可容纳 {1} 个完整上下文。如需调整，请指定缓存大小",
+  "4 bits (int4), which makes answers worse": "4 位（int4），回答质量会有所下降",
+  "calibrated rounding has no effect, because no weights are rounded to 4 bits":
+    "没有权重被舍入为 4 位，因此校准舍入不起作用",
+  "the rounding is plain, which loses more quality, because calibrating would leave {0}":
+    "已使用质量损失更大的普通舍入，因为校准会导致 {*0}",
   "8 bits, and the routed experts to 4 (int4-experts)": "8 位，其中路由专家为 4 位（int4-experts）",
   "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8":
     "int4 会把注意力层和共享专家也量化为 4 位；int4-experts 可使其保持 8 位",

@@ -3,6 +3,7 @@
 const { generateKeyPairSync } = require("node:crypto");
 const { readFileSync } = require("node:fs");
 const https = require("node:https");
+const { Provider } = require("oidc-provider");
 
 const [cert, key, port] = process.argv.slice(2);
 const jwk = (...kind) => generateKeyPairSync(...kind).privateKey.export({ format: "jwk" });
@@ -18,8 +19,7 @@ const consoles = [process.env.CONSOLE].filter(Boolean).map((address) => (
 ));
 
 const server = https.createServer({ cert: readFileSync(cert), key: readFileSync(key) });
-server.listen(port, "127.0.0.1", async () => {
-  const { Provider } = await import(require.resolve("oidc-provider"));
+server.listen(port, "127.0.0.1", () => {
   const issuer = `https://127.0.0.1:${server.address().port}`;
   const provider = new Provider(issuer, {
     clients: [client("izar", process.env.ALGORITHM), client("wiki", "PS256"), ...consoles],

@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 const visited = [];
 const about = { authorization_endpoint: "https://provider.example/auth", scopes_supported: ["profile", "groups"] };
 const browser = {
-  crypto: (await import("node:crypto")).webcrypto,
   navigator: { language: "en" },
   localStorage: {},
   sessionStorage: { removeItem: (name) => delete sessionStorage[name] },
@@ -14,7 +13,7 @@ const browser = {
 };
 for (const [name, value] of Object.entries(browser)) Object.defineProperty(globalThis, name, { value });
 
-const oidc = await import(process.argv[2]);
+const oidc = await import("../../controller/console/oidc.js");
 const settings = { issuer: "https://provider.example", client_id: "console" };
 function refuse() {
   location.search = `?error=invalid_scope&state=${visited.at(-1).get("state")}`;

@@ -178,6 +178,26 @@ class Imports(WithWideModel):
             self.assertEqual(said.count("warning: the adapter was trained for"), warnings)
             self.assertNotIn("\x1b", said)
 
+    def test_an_adapter_without_effect_or_with_too_few_layers_gets_a_warning(self):
+        for layers, config, expected in (
+            (3, {"lora_alpha": 0}, ["changes nothing"]),
+            (2, {}, ["only the first 2 of the 3 layers"]),
+            (2, {"layers_to_transform": [0, 1]}, []),
+        ):
+            folder = self.adapter(lora_shapes(layers=layers), **config)
+            printed = self.tune("import", folder, "--model", "llama").stderr.splitlines()
+            for warnings in (self.post(folder).json()["warnings"], printed):
+                for warning, part in zip(warnings, expected, strict=True):
+                    self.assertIn(part, warning)
+
+    def test_an_export_gets_no_warning_if_its_model_has_another_name_here(self):
+        folder = self.folder / "renamed"
+        self.tune("export", self.imported(self.adapter(lora_shapes()), "llama"), folder)
+        config = json.loads((folder / CONFIG).read_text())
+        (folder / CONFIG).write_text(json.dumps(config | {"base_model_name_or_path": "prod"}))
+        self.assertEqual(self.post(folder).json()["warnings"], [])
+        self.assertEqual(self.tune("import", folder, "--model", "llama").stderr, "")
+
     def test_an_empty_or_misnamed_config_does_not_silently_give_the_default_scale(self):
         folder = self.adapter(lora_shapes())
         files = {"file": (folder / WEIGHTS).read_bytes(), "adapter_config": (folder / CONFIG).read_bytes()}
@@ -207,7 +227,7 @@ class Imports(WithWideModel):
 
     def test_the_manuals_example_imports_a_folder(self):
         self.adapter(lora_shapes())
-        page = (ROOT / "docs/reference/adapter-imports.md").read_text()
+        page = (ROOT / "docs/model-formats.md").read_text().split('<a id="adapter-imports">')[1]
         code = re.search(r"(?s)```python\n(.*?)```", page)[1].replace("smollm2-135m", "llama")
         variables = {"OPENAI_BASE_URL": f"{self.endpoints[0]}/v1", "OPENAI_API_KEY": self.ready["key"]}
         name = subprocess.check_output(

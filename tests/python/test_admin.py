@@ -63,7 +63,6 @@ class Keys(Cluster):
             self.assertEqual(self.call(key).status_code, 401, words)
 
 
-@unittest.skipUnless(shutil.which("node") and shutil.which("npm"), "Node.js or npm is not installed")
 class Oidc(Cluster):
     def start_provider(self, algorithm, port=0):
         api = self.folder / "cluster/api"
@@ -138,9 +137,7 @@ class Oidc(Cluster):
         self.check_refused(401, "signing key", self.call(tokens["ops"]))
 
     def test_the_console_asks_again_without_a_scope_that_its_client_lacks(self):
-        console = shutil.copytree("../../controller/console", self.folder / "console")
-        (console / "package.json").write_text('{"type": "module"}')
-        done = subprocess.run(["node", "sign_in.mjs", console / "oidc.js"], capture_output=True, text=True)
+        done = subprocess.run(["node", "sign_in.mjs"], capture_output=True, text=True)
         self.assertEqual(done.returncode, 0, done.stderr)
 
     def check_roles(self, tokens):

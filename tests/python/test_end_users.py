@@ -1,4 +1,4 @@
-"""End users who share one key are found, exported and erased apart (docs/end-users.md)."""
+"""End users who share one key are found, exported and erased apart (docs/encryption.md)."""
 
 import base64
 import csv
@@ -328,8 +328,8 @@ class TwoSites(Users, Sites):
             shutil.rmtree(self.config(B).with_name("data"))
             self.izar(f"restore {backup} --config {self.config(B)}")
         check(A)
-        # Only its partner has the records that a restored site wrote after its backup.
-        turns[users[0]].remove(stored[-2]._request_id)
+        # The records that it wrote after its backup come back from the partner.
+        until(lambda: stored[-2]._request_id in self.found(users[0], B))
         check(B)
 
         self.izar(f"audit export --to {self.folder}/cluster/evidence")

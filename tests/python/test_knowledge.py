@@ -143,7 +143,7 @@ class Knowledge(Cluster):
             huge.truncate(500_000_000)
             self.assertEqual(refused(huge), (413, "the body exceeds the limit of 67108864 bytes"))
         (self.folder / "huge.txt").unlink()
-        self.assertIn("line 2 of the training file", refused(("t.jsonl", b'{"text": "a"}\n{"text":'), "fine-tune")[1])
+        self.assertIn("line 2 of the file: ", refused(("t.jsonl", b'{"text": "a"}\n{"text":'), "fine-tune")[1])
         # The space runs out in the middle of this one.
         self.change("tenants set small --context-mib 2")
         self.assertIn("limit of 2 MiB", refused(("big.txt", io.BytesIO(bytes(5 << 20))))[1])
@@ -159,6 +159,7 @@ class Knowledge(Cluster):
     def test_a_removed_document_is_in_no_search_cache_response_file_or_restored_backup(self):
         volume, backups = self.folder / "volume", self.folder / "backups"
         volume.mkdir()
+        until(lambda: self.izar("level")["usable"] >= 5)
         self.change(f"tenants set ward --storage {volume}")
         self.change("projects set care --tenant ward --cache repeatable")
         self.change("projects set office --cache repeatable")
@@ -190,8 +191,8 @@ class Knowledge(Cluster):
         before = sealed_texts(volume)
         for client, _, file in cases:
             client.files.delete(file.id)
-        # Two parts each for the file and its passages, one for the document, and two responses.
-        until(lambda: len(before - sealed_texts(volume)) == 7)
+        # Two parts each for the file and its passages, one each for its mark and its document, and two responses.
+        until(lambda: len(before - sealed_texts(volume)) == 8)
         erased = before - sealed_texts(volume)
         until(lambda: not any(map(everything().__contains__, erased)))
 

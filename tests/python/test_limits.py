@@ -226,6 +226,7 @@ NAMED = {
         "than {} parameters",
         lambda t, n: t.plan(hidden_size=1 << 20, moe_intermediate_size=1 << 20, n_routed_experts=8 * (n >> 40)),
     ),
+    "--grace-s": ("0..={}", lambda t, n: t.admin.post("/sites/leave", json={"grace_s": n})),
     "width of a recurrent head": ("more than {}", lambda t, n: t.plan("qwen3.5", linear_key_head_dim=n)),
     "tokens of a convolution": ("more than {}", lambda t, n: t.plan("qwen3.5", linear_conv_kernel_dim=n)),
     "examples of a tuning job": ("limit is {}", lambda t, n: t.tune(examples=n)),

@@ -313,6 +313,12 @@ class Pull(Cluster):
             dev.terminate()
             dev.wait()
 
+    def test_dev_takes_the_hub_and_the_revision_from_an_address(self):
+        self.hub.revisions = ["v2"]
+        places = dict.fromkeys(("XDG_CACHE_HOME", "XDG_RUNTIME_DIR"), str(self.scratch))
+        words = f"dev --model modelscope.cn/models/{MODEL}/tree/v2 --embeddings false --api-port 0"
+        self.assertIn("tiny is ready", self.spawn(words, HF_ENDPOINT="none", **places).stdout.readline())
+
     def test_chat_passes_over_a_deployment_that_is_not_ready(self):
         self.izar("models deploy echo --name a-stopped --replicas 0")
         key = self.izar("keys create --models a-stopped,echo")["key"]

@@ -215,7 +215,7 @@ class Readers(Cluster):
         def chat(size: int) -> str:
             (self.folder / "a.png").write_bytes(drawn.noise(1).ljust(size))
             command = [IZAR, "chat", "--ready-file", self.file, "--image", self.folder / "a.png", "--once", "a"]
-            return subprocess.run(command, capture_output=True, text=True).stderr
+            return subprocess.run([*command, "--max-tokens", "8"], capture_output=True, text=True).stderr
 
         fits, over = map(chat, self.sizes())
         self.check_only(over, fits, f"more than {self.sizes()[0] >> 20} MiB")

@@ -95,7 +95,7 @@ class Canary(Asking, Sites):
 class RealCanary(Canary):
     MODEL = "smollm2-135m"
     OPTIONS = "--sites 2 --quant int8 --embeddings false --max-context 512"
-    SECOND = "--quant int4 --max-context 512"
+    SECOND = "--quant int4 --rounding plain --max-context 512"
 
     @classmethod
     def start(cls):
@@ -135,6 +135,21 @@ class Routes(Asking, Cluster):
             "models deploy echo --name half": "route half",
             "models alias half echo": "route half",
             "models undeploy twin": "route vectors",
+            "routes weights half shrot=1": "did you mean short?",
+            "routes set r! echo": "cannot name a route",
+            "routes weights r! echo=1": "cannot name a route",
+            "routes set r echo!": "a target of the route",
+            "routes set echo=1 short=1": "the route's name is missing",
+            "routes weights echo=1 short=1": "the route's name is missing",
+            "routes weights echo short=1": "echo is a deployment, not a route",
+            "models unalias echo": "echo is a deployment, not an alias",
+            "models unalias half": "half is a route, not an alias",
+            "models alias new half": "half is a route, not a deployment",
+            "models scale half 2": "half is a route, not a deployment",
+            "models set half --idle-after 0": "half is a route, not a deployment",
+            "models logs half": "half is a route, not a deployment",
+            "models undeploy half": "half is a route, not a deployment",
+            "models deploy half": "half is a route, not a model",
         }.items():
             self.assertIn(cause, self.fails(line), line)
 
@@ -490,7 +505,7 @@ class Hosted(Hosting):
         self.provider.reset()
         form = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"const": IDENTITY}}}
         for fields in (tool(enum=[IDENTITY]), tool(**{IDENTITY: 1}), {"stop": IDENTITY}, {"response_format": form}):
-            self.assert_refused(self.ask("far", **fields), 400, "word list masks")
+            self.assert_refused(self.ask("far", **fields), 400, "word list hides")
         for fields in (tool(enum=["merger"]), {"text": "the merger"}, {"text": json.dumps("the\nmerger")}):
             self.assert_refused(self.ask("far", **fields), 400, "content_filter")
         self.assertEqual(self.provider.connections, 0)

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import unittest
 from collections import deque
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from http.client import HTTPConnection
 from pathlib import Path
@@ -134,7 +134,7 @@ class Caches(Attached):
     def test_no_request_waits_for_a_slot_beside_an_idle_replica(self):
         instructions = passage(9000)
         self.ask(instructions + passage(100))
-        self.fill_all_slots([instructions + passage(100) for _ in range(len(AGENTS) * self.SLOTS)])
+        self.fill_all_slots(instructions, 100)
 
     def test_the_same_prompt_of_another_tenant_does_not_count_as_cached(self):
         stranger = self.stranger()
@@ -155,11 +155,10 @@ class Caches(Attached):
             self.assertEqual(answer["usage"]["prompt_tokens_details"]["cached_tokens"], 0)
 
     def check_conversations_return(self, instructions):
-        first_turns = [instructions + passage(3000) for _ in range(len(AGENTS) * self.SLOTS)]
-        homes = self.fill_all_slots(first_turns)
+        first_turns = self.fill_all_slots(instructions, 3000)
         self.wait_for_reports(at=1)
 
-        for first_turn, home in zip(first_turns, homes, strict=True):
+        for first_turn, home in first_turns:
             answer = self.ask(first_turn + passage(100), at=1)
             placement = self.placement(answer)
             self.assertEqual(placement.agent, home, placement)
@@ -167,20 +166,32 @@ class Caches(Attached):
             cached_tokens = answer["usage"]["prompt_tokens_details"]["cached_tokens"]
             self.assertGreaterEqual(cached_tokens, len(first_turn) - BLOCK_TOKENS)
 
-    def fill_all_slots(self, prompts):
-        """Runs as many answers at once as there are slots, then cancels them. Returns the agent of each."""
+    def fill_all_slots(self, instructions, tokens):
+        """Runs as many answers at once as there are slots, then cancels them. Returns each prompt with its agent."""
+        placed = until(lambda: self.try_to_fill_all_slots(instructions, tokens))
         self.wait_until_idle()
-        streams = []
-        agents = []
-        for prompt in prompts:
-            streams.append(self.begin_endless(prompt))
-            agents.append(self.receiver(prompt))
-            self.assertLessEqual(agents.count(agents[-1]), self.SLOTS, f"the requests went to {agents}")
-            self.assertIn(b"choices", self.first_event(streams[-1]))
-        for stream in streams:
-            stream.close()
+        return placed
+
+    def try_to_fill_all_slots(self, instructions, tokens):
+        """Gives up if a replica was passed over because its report was late, or still showed cancelled jobs."""
         self.wait_until_idle()
-        return agents
+        placed = []
+        with ExitStack() as running:
+            for _ in range(len(AGENTS) * self.SLOTS):
+                prompt = instructions + passage(tokens)
+                stream = self.begin_endless(prompt)
+                agent = self.receiver(prompt)
+                if sum(earlier == agent for _, earlier in placed) == self.SLOTS:
+                    running.close()
+                    with closing(stream):
+                        event = json.loads(self.first_event(stream).removeprefix(b"data:"))
+                    other = self.placement(event).runner_up
+                    self.assertTrue(other["doubtful"] or other["jobs"] >= self.SLOTS, f"passed over: {other}")
+                    return None
+                running.callback(stream.close)
+                self.assertIn(b"choices", self.first_event(stream))
+                placed.append((prompt, agent))
+        return placed
 
     def first_event(self, connection):
         response = connection.getresponse()
@@ -198,8 +209,7 @@ class Caches(Attached):
 
         def has_heard_all():
             # Single requests might all go to the replica that seems faster.
-            probes = [passage(1024) for _ in range(len(AGENTS) * self.SLOTS)]
-            for probe, agent in zip(probes, self.fill_all_slots(probes), strict=True):
+            for probe, agent in self.fill_all_slots([], 1024):
                 unrepeated[agent].append(probe)
             for agent in sorted(unheard):
                 placement = self.placement(self.ask(unrepeated[agent].popleft(), at))

@@ -133,7 +133,9 @@ class Scans(Cluster):
 
         self.assertLess(prompt_tokens("phone.jpg"), prompt_tokens("phone.jpg", "g4.tif"))
         chat = ["chat", "--once", "What?", "--max-tokens", 2, "--image"]
-        self.assertNotEqual(json.loads(self.run_izar("--json", *chat, IMAGES / "L.png"))["model"], "echo")
+        answer, warning = self.run_izar("--json", *chat, IMAGES / "L.png").splitlines()
+        self.assertNotEqual(json.loads(answer)["model"], "echo")
+        self.assertIn("--max-tokens 2", warning)
         self.assertIn("is a PDF, not an image", self.run_izar(*chat, EXAMPLES / "referral.pdf", status=1))
         self.assertIn("has 3 pages", self.run_izar(*chat, IMAGES / "three-pages.tif", status=1))
 

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 
 from cluster import Cluster, until
 from test_knowledge import BY_WORDS, add, found, segments
@@ -34,16 +35,19 @@ class Indexes(Cluster):
         client = self.openai(at=2, max_retries=5)
         stores = [self.filled(client) for _ in range(4)]
         whole, changed, missing, unlisted = (self.saved(store, 2) for store in stores)
+        stores.append(self.filled(client))
+        # A running controller could save its manifest again, over the damaged one.
+        os.kill(self.controllers()[2]["pid"], signal.SIGSTOP)
         for file in (changed, unlisted.with_name("manifest")):
             file.write_bytes(file.read_bytes()[:-16] + bytes(16))
         missing.unlink()
         whole.with_name("half-written.segment").write_bytes(b"izarsf01")
-        stores.append(self.filled(client))
         self.kill(2)
         self.recover()
         self.assertEqual([found(client, store, "quinoa") for store in stores], [["kept.txt"]] * 5)
         self.assertEqual(segments(self.home(2), stores[0]), {whole})
-        until(lambda: not changed.exists() and not unlisted.exists())
+        until(lambda: not changed.exists())
+        until(lambda: not unlisted.exists())
 
         self.stop()
         shutil.rmtree(self.home(2).parent)

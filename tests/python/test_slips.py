@@ -57,7 +57,8 @@ class Names(Operator):
 
     def test_an_empty_key_is_noticed(self) -> None:
         with mock.patch.dict(os.environ, IZAR_KEY=""):
-            self.said(f"chat --ready-file {self.folder}/ready.json --model echo --once hi", "IZAR_KEY is empty")
+            chat = f"chat --ready-file {self.folder}/ready.json --model echo --max-tokens 8"
+            self.said(f"{chat} --once hi", "IZAR_KEY is empty")
 
     def test_a_replaced_word_list_and_a_moved_alias_are_reported(self) -> None:
         file = self.folder / "words.txt"
@@ -143,8 +144,8 @@ class Deployments(Operator):
 
     def test_a_label_that_no_agent_has_is_no_success(self) -> None:
         self.assertIn("has no label rack=r9", self.fails("models deploy echo --label rack=r9 --wait"))
-        self.assertRegex(self.said("models list"), r"(?s)0 of 1.*ready, outdated.*has no label rack=r9")
-        self.assertIn("echo: 0 of 1 replicas are ready", self.typed("doctor").stdout)
+        self.assertRegex(self.said("models list"), r"(?s)1 of 1 \(1 outdated\).*ready, outdated.*has no label rack=r9")
+        self.assertIn("echo: 1 of 1 replicas are ready (1 outdated)", self.typed("doctor").stdout)
         self.assertTrue(self.openai().completions.create(model="echo", prompt="a", max_tokens=2).choices[0].text)
         self.assertEqual(self.izar("models deploy echo --no-label --wait")["ready"], 1)
 

@@ -64,7 +64,7 @@ class Bundle(Mocked):
         self.assertIn("broken", files["changes.json"])
         self.assertEqual([gap.split(":")[0] for gap in made["missing"]], ["agents/g3/"])
         self.assertIn("agents/g3/", files["missing.txt"])
-        page = (ROOT / "docs/support-bundle.md").read_text()
+        page = (ROOT / "docs/operating.md").read_text().split('<a id="support-bundle">')[1]
         for name, text in files.items():
             with self.subTest(name):
                 self.assertNotRegex(text, f"{QUOTE}|hunter2|sk-izar-")

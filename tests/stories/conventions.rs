@@ -219,7 +219,10 @@ fn each_library_has_one_home() {
         ("scraper", &["controller/documents/src/document"]),
         (
             "hayro_interpret",
-            &["controller/documents/src/document/pdf"],
+            &[
+                "controller/documents/src/document/pdf",
+                "controller/documents/src/document/tests/pdf",
+            ],
         ),
         ("seccompiler", &["controller/documents/src/reader/sandbox"]),
         ("roxmltree", &["controller/documents/src/document"]),

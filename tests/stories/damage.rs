@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use izar_tests::nodes::Site;
 use izar_tests::waiting::until_true;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 /// What can happen to a file.

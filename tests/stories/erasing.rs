@@ -50,12 +50,14 @@ fn an_erasure_lists_everything_and_asks_at_a_terminal() {
 
     let everything = "0 conversations, 1 file, 1 knowledge base";
     person("tenants erase default", "", everything);
-    for words in [
-        "knowledge remove ward --all",
-        "contexts delete default --all",
-        "tune remove any",
+    let from_backup = "only from an earlier backup.";
+    for (words, warning) in [
+        ("knowledge remove ward --all", from_backup),
+        ("contexts delete default --all", "It cannot be undone."),
+        ("tune remove any", from_backup),
     ] {
         person(words, "n", "nothing was erased");
+        person(words, "n", warning);
     }
     let dry_run = || script("tenants erase default --dry-run");
     assert!(dry_run().contains(everything));

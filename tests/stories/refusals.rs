@@ -440,6 +440,23 @@ fn a_typo_in_a_configuration_is_reported_with_file_line_and_key() {
 }
 
 #[test]
+fn a_development_cluster_without_the_gpu_stops_with_the_cause() {
+    let _machine = izar_tests::shared();
+    // No test machine has this many GPUs.
+    let line = "dev --model echo --device cuda:63 --api-port 0";
+    let output = cli::run("izar", &line.split(' ').collect::<Vec<_>>());
+    assert!(!output.success, "{}", output.stdout);
+    for part in ["no usable GPU", "a1: ", "leave out --device"] {
+        assert!(output.stderr.contains(part), "{}", output.stderr);
+    }
+    assert!(
+        !output.stderr.contains("without a place"),
+        "{}",
+        output.stderr
+    );
+}
+
+#[test]
 fn a_third_site_is_refused() {
     let output = cli::run("izar", &["dev", "--sites", "3", "--model", "echo"]);
     assert!(

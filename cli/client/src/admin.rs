@@ -179,6 +179,20 @@ impl AdminClient {
         .await
     }
 
+    /// Like `upload`, for a body that ends when its channel closes.
+    pub async fn upload_chunks<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        mut chunks: tokio::sync::mpsc::Receiver<Bytes>,
+    ) -> anyhow::Result<T> {
+        let frames = futures_util::stream::poll_fn(move |cx| {
+            let frame = |chunk| Ok::<_, std::io::Error>(Frame::data(chunk));
+            chunks.poll_recv(cx).map(|chunk| chunk.map(frame))
+        });
+        let body = RequestBody::new(StreamBody::new(frames));
+        self.call(Method::PUT, path, body, Duration::MAX).await
+    }
+
     /// Returns the metrics in Prometheus format.
     pub async fn metrics(&self) -> anyhow::Result<String> {
         let response = tokio::time::timeout(

@@ -134,11 +134,18 @@ impl ServerEndpoint {
             request = request.header("authorization", bearer_header(key)?);
         }
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            // As text, a header value must be ASCII.
+            request = request.header(*name, value.as_bytes());
         }
         let request = request.body(body).context("build the request")?;
         let client = HttpClient::unpooled(self.connector.clone());
         client.send(request).await.map_err(|error| match error {
+            Error::Exchange {
+                is_not_http: true, ..
+            } if !self.server.is_encrypted => anyhow!(
+                "the answer of {0} is not HTTP; if that port has TLS, use https://{0}",
+                self.server
+            ),
             Error::Exchange { .. } => {
                 anyhow!(error).context(format!("send a request to {}", self.server))
             }
@@ -201,7 +208,7 @@ fn parse_port(url: &str, port: &str) -> anyhow::Result<u16> {
 
 /// The value of `Authorization`. A key from a file or a command often has a line end around it.
 pub(crate) fn bearer_header(key: &str) -> anyhow::Result<HeaderValue> {
-    HeaderValue::try_from(format!("Bearer {}", key.trim()))
+    HeaderValue::try_from(format!("Bearer {}", key.trim()).into_bytes())
         .ok()
         .context("the key must be one line of text; in a script, take it with: izar --json keys create | jq -r .key")
 }
@@ -269,5 +276,10 @@ mod tests {
                 .to_string()
                 .contains("--ca")
         );
+    }
+
+    #[test]
+    fn a_key_that_is_not_ascii_is_left_for_the_server_to_refuse() {
+        assert_eq!(bearer_header("你的密钥").unwrap(), "Bearer 你的密钥");
     }
 }

@@ -7,8 +7,8 @@ use anyhow::{Context, anyhow, bail};
 use hyper::{Method, StatusCode};
 use izar_admin_types::access::AdminRole;
 use izar_admin_types::{
-    ApiKeyList, ApiKeyStatus, ControllerStatus, CreatedApiKey, DeploymentList, DeploymentView,
-    ModelView, ReplicaState,
+    ApiKeyList, ApiKeyStatus, ControllerStatus, CreatedApiKey, DeploymentList, DeploymentPlan,
+    DeploymentView, ModelList, ModelView, ReplicaState,
 };
 use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT};
 use izar_client::http::ServerEndpoint;
@@ -33,6 +33,12 @@ const REPLICAS_READY_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// How long a worker counts as loading after it was last seen loading. A busy controller may miss a poll.
 const WORKER_LOADING_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// Longest wait until the agents have checked their GPUs. They give the driver two minutes.
+const GPU_CHECK_TIMEOUT: Duration = Duration::from_secs(150);
+
+/// How long a model must not fit before that is final. An agent that has just connected may not have reported yet.
+const MISFIT_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The time between two polls.
 const FAST_STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(30);
@@ -68,14 +74,14 @@ pub struct DevApiKeys {
     pub pair: CreatedApiKey,
 }
 
-/// Gets the cluster ready and returns its keys. `keep_key` stores them for the next run in
-/// the same folder.
+/// Gets the cluster ready and returns its keys and its main deployment, which without a `spec` is one of an earlier
+/// run. `keep_key` stores the keys for the next run in the same folder.
 pub async fn run(
     layout: &DevClusterLayout,
-    spec: &DevDeploymentSpec<'_>,
+    spec: Option<&DevDeploymentSpec<'_>>,
     children: &ChildDaemons,
     keep_key: bool,
-) -> anyhow::Result<DevApiKeys> {
+) -> anyhow::Result<(DevApiKeys, DeploymentView)> {
     let crash_loop = async {
         let mut states = children.states();
         // The children outlive this wait, so the channel does not close.
@@ -91,7 +97,7 @@ pub async fn run(
         }
     };
     tokio::select! {
-        keys = run_steps(layout, spec, keep_key) => keys,
+        result = run_steps(layout, spec, keep_key) => result,
         crashed = crash_loop => Err(crash_loop_error(layout, crashed)),
     }
 }
@@ -119,9 +125,9 @@ fn crash_loop_error(
 
 async fn run_steps(
     layout: &DevClusterLayout,
-    spec: &DevDeploymentSpec<'_>,
+    spec: Option<&DevDeploymentSpec<'_>>,
     keep_key: bool,
-) -> anyhow::Result<DevApiKeys> {
+) -> anyhow::Result<(DevApiKeys, DeploymentView)> {
     for controller in &layout.controllers {
         wait_for_nodes(controller, layout.agents.len() / layout.sites.len()).await?;
     }
@@ -134,31 +140,13 @@ async fn run_steps(
     let keys = load_or_create_keys(layout, &admin, keep_key)
         .await
         .context("create an API key")?;
-    let request = spec.model.import_request(spec.engine)?;
-    let model: ModelView = admin
-        .post_with_timeout("/v1/models", &request, MODEL_IMPORT_TIMEOUT)
-        .await
-        .context("import the model")?;
-    let request = json!({
-        "name": spec.model.name(),
-        "model": existing_revision(&admin, spec).await?.unwrap_or(model.revision),
-        "replicas": spec.replicas,
-        "max_batch": spec.max_batch,
-        "max_context": spec.max_context,
-        "quant": spec.quant,
-        "device": spec.device,
-        "engine": spec.engine.unwrap_or("izar"),
-        // The agents share one GPU, so none may take all of it.
-        "cache_bytes": (spec.device != ComputeDevice::Cpu && spec.engine.is_none()).then_some(DEFAULT_KV_CACHE_BYTES),
-        // The default model is so small that 8-bit activations cost it correct answers, here as in
-        // llama.cpp.
-        "activations": spec.engine.is_none().then_some("int16"),
-        "sampling": spec.model.sampling_defaults(),
-    });
-    let deployment: DeploymentView = admin
-        .post("/v1/deployments", &request)
-        .await
-        .context("deploy the model")?;
+    let deployment = match spec {
+        Some(spec) => deploy(&admin, spec).await?,
+        None => kept_deployment(&admin).await?,
+    };
+    if spec.is_none() && is_idle(&deployment) {
+        return Ok((keys, deployment));
+    }
 
     let notify = |text: &str| eprintln!("izar dev: still waiting: {text}");
     for first_controller in layout.first_controllers() {
@@ -172,7 +160,102 @@ async fn run_steps(
     for controller in &layout.controllers {
         wait_for_readiness(layout, controller, &keys.bearer.key).await?;
     }
-    Ok(keys)
+    Ok((keys, deployment))
+}
+
+async fn deploy(
+    admin: &AdminClient,
+    spec: &DevDeploymentSpec<'_>,
+) -> anyhow::Result<DeploymentView> {
+    let request = spec.model.import_request(spec.engine)?;
+    let model: ModelView = admin
+        .post_with_timeout("/v1/models", &request, MODEL_IMPORT_TIMEOUT)
+        .await
+        .context("import the model")?;
+    let request = json!({
+        "name": spec.model.name(),
+        "model": existing_revision(admin, spec).await?.unwrap_or(model.revision),
+        "replicas": spec.replicas,
+        "max_batch": spec.max_batch,
+        "max_context": spec.max_context,
+        "quant": spec.quant,
+        "device": spec.device,
+        "engine": spec.engine.unwrap_or("izar"),
+        // The agents share one GPU, so none may take all of it.
+        "cache_bytes": (spec.device != ComputeDevice::Cpu && spec.engine.is_none()).then_some(DEFAULT_KV_CACHE_BYTES),
+        // The default model is so small that 8-bit activations cost it correct answers, here as in
+        // llama.cpp.
+        "activations": spec.engine.is_none().then_some("int16"),
+        "sampling": spec.model.sampling_defaults(),
+    });
+    if spec.device.is_cuda() {
+        check_gpus(admin, &request, spec.device).await?;
+    }
+    admin
+        .post("/v1/deployments", &request)
+        .await
+        .context("deploy the model")
+}
+
+/// Chooses among the deployments of an earlier run: if possible, the newest language model that runs.
+async fn kept_deployment(admin: &AdminClient) -> anyhow::Result<DeploymentView> {
+    let models: ModelList = admin.get("/v1/models").await?;
+    let list: DeploymentList = admin.get("/v1/deployments").await?;
+    let best = list.deployments.into_iter().max_by_key(|one| {
+        let model = models
+            .models
+            .iter()
+            .find(|model| model.revision == one.revision);
+        let runs = !is_idle(one) && one.failed_change.is_none();
+        (runs, model.map(|model| (model.chats, model.registered_ms)))
+    });
+    best.context(
+        "this folder serves no model; name one with --model, such as echo, which needs no download",
+    )
+}
+
+fn is_idle(deployment: &DeploymentView) -> bool {
+    deployment.wanted == 0 || deployment.asleep
+}
+
+/// Fails with the cause if the GPUs cannot run the deployment, because no other server will join this cluster. The
+/// check is a dry run, so a cluster from an earlier run keeps the deployment that worked.
+async fn check_gpus(
+    admin: &AdminClient,
+    request: &Value,
+    device: ComputeDevice,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + GPU_CHECK_TIMEOUT;
+    let mut misfit_since: Option<Instant> = None;
+    while Instant::now() < deadline {
+        let plan: DeploymentPlan = admin
+            .post("/v1/deployment-plan", request)
+            .await
+            .context("deploy the model")?;
+        match plan.fits {
+            Some(true) => break,
+            None => misfit_since = None,
+            Some(false) => {
+                let since = *misfit_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= MISFIT_GRACE_PERIOD {
+                    let blocked = plan.outcome.deployment.blocked;
+                    // The planner begins with the number of replicas, which says nothing here.
+                    let reason = blocked
+                        .split_once(" without a place: ")
+                        .map_or(blocked.as_str(), |(_, reason)| reason);
+                    let mut causes = vec![reason.to_owned()];
+                    causes.extend(plan.outcome.notes);
+                    causes.retain(|cause| !cause.is_empty());
+                    bail!(
+                        "no usable GPU for this model on {device}: {}; to use the CPU, leave out --device",
+                        causes.join("; ")
+                    );
+                }
+            }
+        }
+        tokio::time::sleep(SLOW_STARTUP_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// The revision of the default model that a cluster from an earlier run already serves. Release 0.1.0 had other weights
@@ -344,6 +427,9 @@ fn describe_progress(deployment: &DeploymentView) -> String {
     }
     if deployment.unplaced > 0 {
         text += &format!("; {} not placed", deployment.unplaced);
+    }
+    if !deployment.blocked.is_empty() {
+        text += &format!(" ({})", deployment.blocked);
     }
     text
 }

@@ -13,7 +13,7 @@ use anyhow::Context;
 use crate::ready_file::{DevClusterProcess, ReadyFile};
 
 /// The folder where `izar` keeps files for this user.
-pub(crate) fn cache_folder() -> anyhow::Result<PathBuf> {
+pub fn cache_folder() -> anyhow::Result<PathBuf> {
     let folder = std::env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
         .filter(|p| p.is_absolute());
@@ -56,6 +56,14 @@ pub(crate) fn unregister(file: &Path) {
 pub fn find_running_cluster() -> Option<ReadyFile> {
     let ready = read_registered()?;
     first_answering_socket(&ready).is_some().then_some(ready)
+}
+
+/// The running cluster, if this is the admin socket of one of its controllers.
+pub fn find_cluster_at(socket: &Path) -> Option<ReadyFile> {
+    read_registered().filter(|ready| {
+        let mut processes = ready.processes.iter();
+        processes.any(|process| process.admin_socket.as_deref() == Some(socket))
+    })
 }
 
 /// The admin socket of the running cluster's first controller that answers.

@@ -5,13 +5,11 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use izar_common::blob::ImportProgress;
-use izar_hub::{
-    DownloadFolder, DownloadPlan, HubModelRef, HubProtocol, HubSettings, ModelPullOptions,
-};
+use izar_hub::{DownloadFolder, DownloadPlan, HubModelRef, HubSettings, ModelPullOptions};
 
 use crate::discovery::cache_folder;
 
-/// A model on Hugging Face.
+/// A model on a hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubModelSpec {
     pub reference: HubModelRef,
@@ -28,7 +26,7 @@ impl HubModelSpec {
         }
     }
 
-    /// Its folder in the cache.
+    /// Its folder in the cache. Each revision and GGUF file has its own.
     pub fn path(&self) -> anyhow::Result<PathBuf> {
         Ok(cache_folder()?
             .join("models")
@@ -50,7 +48,7 @@ impl HubModelSpec {
             if folder.is_complete() {
                 return Ok(());
             }
-            let settings = HubSettings::from_environment(HubProtocol::HuggingFace);
+            let settings = HubSettings::from_environment(reference.site());
             let pull_options = ModelPullOptions {
                 is_external: is_external && weights_sha256.is_none(),
                 ..ModelPullOptions::default()

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cluster.json       nodes and ports, for the next run with the same --dir
-//! pki/ api/          the private CA and the nodes' certificates; the API's certificate
+//! pki/ api/          the private CA and the nodes' certificates; the API's certificate, and its host
 //! pepper master.key  secrets that all controllers share
 //! metrics-token      the token for the controllers' `/metrics`
 //! c1/ a1/ …          configuration, data and admin socket of each daemon (with two sites: a-c1/ …)
@@ -10,15 +10,18 @@
 //! ```
 
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use izar_common::config::overlay::ConfigOverlay;
 use izar_common::id::{ClusterId, Hash, NodeId, NodeIdentity, NodeRole, SiteId};
 use izar_common::tls::pki;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::children::DaemonSpec;
+use crate::listen::ListenHost;
 use crate::ports::{PortProtocol, PortReservations};
 use crate::ready_file;
 use crate::ready_file::write_private;
@@ -31,6 +34,15 @@ const SITE_NAMES: [&[&str]; 2] = [&["local"], &["a", "b"]];
 /// The file with the token for the controllers' `/metrics`.
 const METRICS_TOKEN_FILE: &str = "metrics-token";
 
+/// The log levels that a daemon may be given.
+pub const LOG_LEVELS: [&str; 5] = ["error", "warn", "info", "debug", "trace"];
+
+/// The API keys of a kept folder. Only a folder whose cluster has run has this file.
+pub const KEY_FILE_NAME: &str = "key.json";
+
+/// The hosts in every certificate.
+const LOOPBACK_HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "::1"];
+
 /// Longest path of a Unix socket on Linux.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
@@ -42,6 +54,7 @@ pub struct DevClusterSpec {
     pub controllers: usize,
     pub agents: usize,
     pub plaintext: bool,
+    pub api_host: ListenHost,
     pub api_port: Option<u16>,
     pub default_port: u16,
     pub threads_per_agent: usize,
@@ -50,6 +63,8 @@ pub struct DevClusterSpec {
     pub engines_toml: String,
     /// The URL of the object store.
     pub object_store_url: Option<String>,
+    /// What `--config` adds to each controller's settings.
+    pub extra_settings: Option<ConfigOverlay>,
 }
 
 /// A prepared folder. It is locked, so that only one `izar dev` uses it.
@@ -78,6 +93,7 @@ pub struct ControllerAddresses {
     pub site: &'static str,
     pub link: Option<SiteLinkPorts>,
     pub quic_port: u16,
+    pub api_host: ListenHost,
     pub api_port: u16,
     pub plaintext_port: Option<u16>,
     pub admin_socket: PathBuf,
@@ -113,7 +129,7 @@ impl DevClusterSpec {
 
 impl ControllerAddresses {
     pub fn endpoint(&self) -> String {
-        format!("https://127.0.0.1:{}", self.api_port)
+        self.api_host.endpoint(self.api_port)
     }
     pub fn plaintext_endpoint(&self) -> Option<String> {
         self.plaintext_port
@@ -171,6 +187,9 @@ impl DevClusterLayout {
         layout
             .create_certificates()
             .context("create certificates")?;
+        layout
+            .create_api_certificate(&spec.api_host)
+            .context("create the API's certificate")?;
         layout.create_secrets()?;
         layout.write_configs(spec)?;
         layout.save_ports()?;
@@ -200,7 +219,7 @@ impl DevClusterLayout {
 
     /// The file with the API key for the next run.
     pub fn key_file(&self) -> PathBuf {
-        self.dir.join("key.json")
+        self.dir.join(KEY_FILE_NAME)
     }
 
     /// The daemons to start, controllers first.
@@ -238,16 +257,11 @@ impl DevClusterLayout {
 
     fn create_certificates(&self) -> anyhow::Result<()> {
         let pki = self.dir.join("pki");
-        let api = self.dir.join("api");
         let cluster = ClusterId::new(DEV_CLUSTER_NAME)?;
         if !pki.join("ca.pem").exists() {
             pki::init(&pki, &cluster)?;
         }
-        let hosts = [
-            "127.0.0.1".to_owned(),
-            "localhost".to_owned(),
-            "::1".to_owned(),
-        ];
+        let hosts = LOOPBACK_HOSTS.map(str::to_owned);
         let nodes = self
             .controllers
             .iter()
@@ -267,11 +281,28 @@ impl DevClusterLayout {
                 pki::issue(&pki, &identity, &hosts, &pki)?;
             }
         }
-        if !api.join("api.pem").exists() {
-            std::fs::create_dir_all(&api).with_context(|| format!("create {}", api.display()))?;
-            pki::issue_server(&pki, "api", &hosts, &api)?;
-        }
         Ok(())
+    }
+
+    /// Keeps the certificate while the host stays the same, because a browser's exception holds for only one.
+    fn create_api_certificate(&self, host: &ListenHost) -> anyhow::Result<()> {
+        let api = self.dir.join("api");
+        let host_file = api.join("host");
+        // Folders from before `--listen` have no such file.
+        let issued_for =
+            std::fs::read_to_string(&host_file).unwrap_or_else(|_| ListenHost::default().name);
+        if api.join("api.pem").exists() && issued_for == host.name {
+            return Ok(());
+        }
+        let mut hosts = LOOPBACK_HOSTS.map(str::to_owned).to_vec();
+        if !hosts.contains(&host.name) {
+            hosts.push(host.name.clone());
+        }
+        std::fs::create_dir_all(&api).with_context(|| format!("create {}", api.display()))?;
+        // If this run ends halfway, the next one issues it again.
+        write_private(&host_file, b"")?;
+        pki::issue_server(&self.dir.join("pki"), "api", &hosts, &api)?;
+        write_private(&host_file, host.name.as_bytes())
     }
 
     fn metrics_token_sha256(&self) -> anyhow::Result<Hash> {
@@ -300,6 +331,9 @@ impl DevClusterLayout {
             if let Some(url) = &spec.object_store_url {
                 text += &super::objects::settings_toml(url, controller.site, &self.dir)
                     .context("--objects")?;
+            }
+            if let Some(settings) = &spec.extra_settings {
+                text = settings.merge_into(&text).context("--config")?;
             }
             self.write_config(&controller.id, "controller.toml", &text)?;
         }
@@ -350,7 +384,8 @@ impl DevClusterLayout {
             text += &format!("controllers = {relays:?}\ndrills = true\nmodel_mbit = 50\n\n");
         }
         let file = |name: &str| toml_string(&self.dir.join(name));
-        text += &format!("[api]\nlisten = \"127.0.0.1:{}\"\n", controller.api_port);
+        let listen = SocketAddr::new(controller.api_host.bind_address, controller.api_port);
+        text += &format!("[api]\nlisten = \"{listen}\"\n");
         text += &format!(
             "cert = {}\nkey = {}\n",
             file("api/api.pem"),
@@ -364,6 +399,8 @@ impl DevClusterLayout {
             .controllers_of(controller.site)
             .flat_map(|member| [Some(member.endpoint()), member.plaintext_endpoint()])
             .flatten()
+            // Browsers leave the default port out of an origin.
+            .map(|url| url.strip_suffix(":443").unwrap_or(&url).to_owned())
             .collect();
         text += &format!("\n[console]\ncontrollers = {origins:?}\n");
         text += &format!(
@@ -446,20 +483,21 @@ fn choose_ports(
     spec: &DevClusterSpec,
     saved: Option<&SavedClusterPorts>,
 ) -> anyhow::Result<Vec<ControllerAddresses>> {
+    let https = PortProtocol::TcpOn(spec.api_host.bind_address);
     let mut controllers = Vec::new();
     for (i, DevNode { site, id }) in spec.nodes('c', spec.controllers).into_iter().enumerate() {
         let earlier = saved.and_then(|s| s.controllers.get(i)).copied();
         let api_port = match spec.api_port {
-            Some(0) => ports.reserve_any(PortProtocol::Tcp)?,
+            Some(0) => ports.reserve_any(https)?,
             Some(first) => {
                 let port = first
                     .checked_add(i as u16)
                     .context("--api-port: there are not enough ports after it")?;
-                ports.reserve_exact(PortProtocol::Tcp, port)?
+                ports.reserve_exact(https, port)?
             }
             // The first controller uses the well-known port, if possible.
             None => ports.reserve_preferred(
-                PortProtocol::Tcp,
+                https,
                 earlier
                     .map(|e| e.api)
                     .or((i == 0).then_some(spec.default_port)),
@@ -488,6 +526,7 @@ fn choose_ports(
             site,
             link,
             quic_port,
+            api_host: spec.api_host.clone(),
             api_port,
             plaintext_port,
             admin_socket,
@@ -511,12 +550,14 @@ mod tests {
             controllers,
             agents: 2,
             plaintext: true,
+            api_host: ListenHost::default(),
             api_port: Some(0),
             default_port: 8443,
             threads_per_agent: 1,
             log_level: "info".into(),
             engines_toml: String::new(),
             object_store_url: None,
+            extra_settings: None,
         }
     }
 
@@ -558,6 +599,20 @@ mod tests {
             assert_eq!(config.admin.socket, controller.admin_socket);
             assert_eq!(config.api.listen.port(), controller.api_port);
         }
+    }
+
+    #[test]
+    fn the_apis_certificate_changes_only_with_its_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let certificates = ["127.0.0.1", "a.example", "a.example", "127.0.0.1"].map(|name| {
+            let mut spec = wanted(1);
+            spec.api_host.name = name.to_owned();
+            DevClusterLayout::prepare(dir.path(), &spec).unwrap();
+            std::fs::read(dir.path().join("api/api.pem")).unwrap()
+        });
+        assert_ne!(certificates[0], certificates[1]);
+        assert_eq!(certificates[1], certificates[2]);
+        assert_ne!(certificates[2], certificates[3]);
     }
 
     #[test]

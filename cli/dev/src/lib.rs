@@ -15,10 +15,12 @@ mod children;
 pub mod discovery;
 mod engine;
 mod extra_models;
+mod extra_settings;
 mod faults;
 mod gguf;
 mod hub_model;
 mod layout;
+mod listen;
 mod model;
 mod objects;
 mod ports;
@@ -29,14 +31,16 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
+use izar_common::tls::pki;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
-use izar_terminal::show;
+use izar_terminal::{printable, show};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::ready_file::ReadyFile;
 use children::ChildDaemons;
-use layout::DevClusterLayout;
+use layout::{DevClusterLayout, LOG_LEVELS};
+use listen::ListenHost;
 pub use model::{DevModelSource, SMOLLM2_NAME};
 
 /// With more agents than this on one machine, tests would measure the machine, not Izar.
@@ -58,8 +62,9 @@ pub struct DevArgs {
     sites: usize,
     /// Model to serve: smollm2-135m, echo (returns fixed words, needs no download), the path of
     /// a .gguf file or a model folder, or OWNER/NAME[:QUANTIZATION] on Hugging Face or $HF_ENDPOINT
-    #[arg(long, default_value = model::SMOLLM2_NAME)]
-    model: String,
+    /// [default: smollm2-135m]
+    #[arg(long)]
+    model: Option<String>,
     /// Echo model: milliseconds until the first token
     #[arg(long, default_value_t = 5.0)]
     echo_first_ms: f64,
@@ -112,6 +117,13 @@ pub struct DevArgs {
     /// Also serve the API over plain HTTP on loopback
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set, value_name = "BOOL")]
     plaintext: bool,
+    /// Serve HTTPS under this name or address of this machine, so that colleagues can connect; all
+    /// other ports stay on loopback [default: 127.0.0.1]
+    #[arg(long, value_name = "HOST")]
+    listen: Option<String>,
+    /// TOML file with further settings for the controllers, such as a guard or a provider
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
     /// HTTPS port of the first controller; the others use the next ones, and 0 takes any free port
     /// [default: 8443 if free, else any]
     #[arg(long)]
@@ -129,8 +141,13 @@ impl DevArgs {
             self.sites
         );
         ensure!(
-            matches!(self.controllers, 1 | 3 | 5),
+            !matches!(self.controllers, 2 | 4),
             "--controllers {}: use 1, 3 or 5 (one more than an odd number tolerates no more failures)",
+            self.controllers
+        );
+        ensure!(
+            matches!(self.controllers, 1 | 3 | 5),
+            "--controllers {}: use 1, 3 or 5",
             self.controllers
         );
         ensure!(
@@ -139,6 +156,17 @@ impl DevArgs {
             self.agents
         );
         ensure!(self.replicas != Some(0), "--replicas 0: use at least 1");
+        if let Some(dir) = &self.dir
+            && let Some(file) = dir.ancestors().find(|path| path.exists() && !path.is_dir())
+        {
+            bail!(
+                "--dir: {} is a file, not a folder; name a folder, which need not exist yet",
+                file.display()
+            );
+        }
+        if let Some(file) = self.ready_file.as_ref().filter(|file| file.is_dir()) {
+            bail!("--ready-file: {} is a folder; name a file", file.display());
+        }
         let engine = EngineOptions {
             device: self.device,
             quant: self.quant.unwrap_or(EngineOptions::default().quant),
@@ -148,17 +176,16 @@ impl DevArgs {
         engine.check().map_err(anyhow::Error::msg)?;
         if let Some(name) = &self.engine {
             ensure!(
-                self.model != "echo",
+                self.model.as_deref() != Some("echo"),
                 "--engine: the echo model has no weights"
             );
             engine::check_installed(name)?;
         }
-        let levels = ["error", "warn", "info", "debug", "trace"];
         ensure!(
-            levels.contains(&self.log_level.as_str()),
+            LOG_LEVELS.contains(&self.log_level.as_str()),
             "--log-level {}: use {}",
             self.log_level,
-            levels.join(", ")
+            LOG_LEVELS.join(", ")
         );
         for (flag, ms) in [
             ("--echo-first-ms", self.echo_first_ms),
@@ -181,19 +208,25 @@ impl DevArgs {
     fn model(&self) -> anyhow::Result<DevModelSource> {
         let to_micros = |ms: f64| (ms * 1000.0).round() as u64;
         DevModelSource::parse(
-            &self.model,
+            self.model.as_deref().unwrap_or(SMOLLM2_NAME),
             to_micros(self.echo_first_ms),
             to_micros(self.echo_next_ms),
         )
     }
 
-    fn cluster_spec(&self) -> layout::DevClusterSpec {
+    /// Also checks `--listen` and `--config`.
+    fn cluster_spec(&self) -> anyhow::Result<layout::DevClusterSpec> {
+        let api_host = match &self.listen {
+            Some(host) => ListenHost::resolve(host).with_context(|| format!("--listen {host}"))?,
+            None => ListenHost::default(),
+        };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        layout::DevClusterSpec {
+        let mut spec = layout::DevClusterSpec {
             controllers: self.controllers,
             sites: self.sites,
             agents: self.agents,
             plaintext: self.plaintext,
+            api_host,
             api_port: self.api_port,
             default_port: DEFAULT_API_PORT,
             // Agents do not know of each other, so several must divide the machine.
@@ -208,13 +241,19 @@ impl DevArgs {
                 .as_deref()
                 .map(engine::settings_toml)
                 .unwrap_or_default(),
+            extra_settings: None,
+        };
+        if let Some(file) = &self.config {
+            spec.extra_settings = Some(extra_settings::load(file, &spec)?);
         }
+        Ok(spec)
     }
 }
 
 pub async fn run(args: DevArgs, json: bool) -> anyhow::Result<()> {
     args.validate()?;
     let model = args.model()?;
+    let spec = args.cluster_spec()?;
     // From here on, Ctrl-C stops the whole cluster, not only this process.
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
@@ -229,14 +268,27 @@ pub async fn run(args: DevArgs, json: bool) -> anyhow::Result<()> {
     tokio::pin!(stop_signal);
 
     let (folder, _temporary) = create_cluster_folder(args.dir.as_deref())?;
-    let model = tokio::select! {
-        model = model.fetch(args.engine.is_some()) => model?,
+    let fetched = tokio::select! {
+        fetched = model.fetch(args.engine.is_some()) => fetched,
         () = &mut stop_signal => return Ok(()),
     };
-    let layout = DevClusterLayout::prepare(&folder, &args.cluster_spec())?;
+    let model = match fetched {
+        Ok(model) => Some(model),
+        Err(error) if args.model.is_none() && folder.join(layout::KEY_FILE_NAME).exists() => {
+            let text = error.to_string();
+            let cause = printable::line(text.lines().next().unwrap_or_default());
+            eprintln!("izar dev: {cause}");
+            eprintln!(
+                "izar dev: starting with the models that this folder already serves, with their settings"
+            );
+            None
+        }
+        Err(error) => return Err(error),
+    };
+    let layout = DevClusterLayout::prepare(&folder, &spec)?;
     let children = ChildDaemons::start(layout.daemon_specs()?, link_sites(&layout).await?)?;
     let result = tokio::select! {
-        result = serve(&args, &layout, &model, &children, json) => result,
+        result = serve(&args, &layout, model.as_ref(), &children, json) => result,
         () = &mut stop_signal => Ok(()),
     };
     eprintln!("izar dev: stopping");
@@ -276,15 +328,15 @@ async fn link_sites(
 }
 
 /// Starts serving, prints how to use the cluster, and keeps the ready file up to date. Returns only
-/// on an error.
+/// on an error. Without a `model`, it deploys nothing new.
 async fn serve(
     args: &DevArgs,
     layout: &DevClusterLayout,
-    model: &DevModelSource,
+    model: Option<&DevModelSource>,
     children: &ChildDaemons,
     json: bool,
 ) -> anyhow::Result<()> {
-    let deployment_spec = bring_up::DevDeploymentSpec {
+    let deployment_spec = model.map(|model| bring_up::DevDeploymentSpec {
         model,
         replicas: args.replicas.unwrap_or(args.agents as u32),
         max_batch: args.max_batch.or(model.default_max_batch()),
@@ -292,8 +344,14 @@ async fn serve(
         quant: args.quant,
         device: args.device,
         engine: args.engine.as_deref(),
-    };
-    let keys = bring_up::run(layout, &deployment_spec, children, args.dir.is_some()).await?;
+    });
+    let (keys, deployment) = bring_up::run(
+        layout,
+        deployment_spec.as_ref(),
+        children,
+        args.dir.is_some(),
+    )
+    .await?;
     let file = args.ready_file(layout);
     let first = layout
         .controllers
@@ -311,7 +369,7 @@ async fn serve(
         key: keys.bearer.key,
         access_key: keys.pair.view.access_key.unwrap_or_default(),
         secret_key: keys.pair.key,
-        model: model.name().to_owned(),
+        model: deployment.name.to_string(),
         dir: layout.dir.clone(),
         sites: layout.first_controllers().map(site).collect(),
         processes: Vec::new(),
@@ -321,14 +379,19 @@ async fn serve(
         eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
     }
     let on_first_write = |ready: &ReadyFile| {
+        let mut sharing = String::new();
+        if args.listen.is_some() {
+            sharing = sharing_instructions(ready, &first.api_host)?;
+        }
         if json {
+            eprint!("{sharing}");
             return show::print_json_line(ready);
         }
-        print_usage(ready, layout);
+        print_usage(ready, layout, &sharing);
         Ok(())
     };
     let serve_extra_models = async {
-        if args.embeddings && !matches!(model, DevModelSource::Echo { .. }) {
+        if args.embeddings && !matches!(model, None | Some(DevModelSource::Echo { .. })) {
             extra_models::serve(layout, &extra_models::ENCODER_MODELS, json).await;
         }
         if args.speech {
@@ -346,7 +409,7 @@ async fn serve(
 }
 
 /// Prints how to use the cluster.
-fn print_usage(ready: &ReadyFile, layout: &DevClusterLayout) {
+fn print_usage(ready: &ReadyFile, layout: &DevClusterLayout, sharing: &str) {
     let other_endpoints: Vec<String> = layout
         .controllers
         .iter()
@@ -387,8 +450,25 @@ fn print_usage(ready: &ReadyFile, layout: &DevClusterLayout) {
     println!("key       {}", ready.key);
     println!("key pair  {} {}\n", ready.access_key, ready.secret_key);
     println!("{}\n", curl_example(ready));
+    print!("{sharing}");
     println!("In another terminal, try `izar chat`, `izar top` or `izar models list`.");
     println!("Ctrl-C stops everything.");
+}
+
+/// What a colleague needs to connect.
+fn sharing_instructions(ready: &ReadyFile, host: &ListenHost) -> anyhow::Result<String> {
+    let endpoint = &ready.endpoint;
+    let ca = ready.ca.display();
+    let fingerprint = pki::read_fingerprint(&ready.ca)?;
+    let caveat = host.caveat().map(|text| text + "\n").unwrap_or_default();
+    Ok(format!(
+        "To share this cluster, give a colleague a key from `izar keys create`, and:\n  \
+         address  {endpoint}\n  \
+         CA file  {ca}  (also at {endpoint}/console/ca.pem)\n  \
+         SHA-256  {fingerprint}\n  \
+         Python   export SSL_CERT_FILE=ca.pem  (the colleague's copy of the CA file)\n\
+         {caveat}\n"
+    ))
 }
 
 /// "1 agent", "2 agents".
@@ -404,15 +484,15 @@ fn curl_example(ready: &ReadyFile) -> String {
         ready.model
     );
     format!(
-        "curl --cacert {} -N -H 'Authorization: Bearer {}' -H 'Content-Type: application/json' -d '{body}' {}/v1/chat/completions",
+        "curl --cacert {} -N -H 'Authorization: Bearer {}' -H 'Content-Type: application/json' -d '{body}' {}",
         shell_quote(&ready.ca.display().to_string()),
         ready.key,
-        ready.endpoint
+        shell_quote(&format!("{}/v1/chat/completions", ready.endpoint))
     )
 }
 
 /// Quotes text for a shell, if necessary.
-fn shell_quote(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
     if text.chars().all(plain) {
         text.to_owned()
@@ -441,9 +521,6 @@ fn create_cluster_folder(
     let dir = dir
         .canonicalize()
         .with_context(|| format!("--dir: find {}", dir.display()))?;
-    if !dir.is_dir() {
-        bail!("--dir: {} is not a folder", dir.display());
-    }
     Ok((dir, None))
 }
 
@@ -479,6 +556,16 @@ mod tests {
         check(&["--quant", "native", "--device", "cuda:0"], Ok(()));
         check(&["--quant", "native"], Err("needs the kernels of a card"));
         check(&["--log-level", "loud"], Err("--log-level loud"));
+    }
+
+    #[test]
+    fn a_refusal_names_the_mistake_that_was_made() {
+        let args = Line::parse_from(["dev", "--controllers", "0"]).options;
+        let error = args.validate().unwrap_err().to_string();
+        assert_eq!(error, "--controllers 0: use 1, 3 or 5");
+        check(&["--dir", "Cargo.toml"], Err("Cargo.toml is a file"));
+        check(&["--dir", "Cargo.toml/a"], Err("Cargo.toml is a file"));
+        check(&["--ready-file", "src"], Err("src is a folder"));
     }
 
     #[test]

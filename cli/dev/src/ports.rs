@@ -1,14 +1,14 @@
-//! Picks free ports on loopback. They are below the range that the kernel uses for outgoing
+//! Picks free ports. They are below the range that the kernel uses for outgoing
 //! connections, so a port is still free when a daemon binds it, and after a restart. An abstract
 //! Unix socket marks each port as taken, so that two `izar dev` that start at the same time pick
 //! different ports. The marks disappear with the process.
 
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
 use anyhow::{Context, ensure};
-use rand::Rng;
+use rand::RngExt;
 
 /// Ports to choose from. The kernel's range for outgoing connections begins at 32768.
 const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
@@ -16,9 +16,11 @@ const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// Attempts before giving up. Even if half of all ports were in use, one would be found.
 const MAX_PORT_ATTEMPTS: usize = 200;
 
+/// What a port must be free for: on loopback, unless there is an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortProtocol {
     Tcp,
+    TcpOn(IpAddr),
     Udp,
 }
 
@@ -84,6 +86,7 @@ fn is_free(protocol: PortProtocol, port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
     match protocol {
         PortProtocol::Tcp => TcpListener::bind(address).is_ok(),
+        PortProtocol::TcpOn(host) => TcpListener::bind((host, port)).is_ok(),
         PortProtocol::Udp => UdpSocket::bind(address).is_ok(),
     }
 }

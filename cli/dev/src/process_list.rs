@@ -145,6 +145,7 @@ mod tests {
             site: "local",
             id: "c1".into(),
             quic_port: 1,
+            api_host: Default::default(),
             api_port: 2,
             plaintext_port: Some(3),
             admin_socket: "/d/c1/admin.sock".into(),

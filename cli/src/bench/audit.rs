@@ -81,6 +81,7 @@ pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
         scope.spawn(|| {
             export::send(
                 &store_reader,
+                &indexes,
                 &site,
                 (0, u64::MAX),
                 &key,

@@ -41,7 +41,8 @@ pub async fn run(
                 .then(|| format!("{} more files", names.len() - MAX_FILES_IN_CONFIRMATION)),
         );
         listed.extend(removes_base.then(|| "the knowledge base".into()));
-        erase::confirm(&(listed.join(", ") + " and the stored turns that used them")).await?;
+        let description = listed.join(", ") + " and the stored turns that used them";
+        erase::confirm(&description, erase::Recoverable::Items).await?;
     }
 
     let mut output = JsonArrayPrinter::new(as_json);

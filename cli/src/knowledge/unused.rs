@@ -35,7 +35,8 @@ pub async fn run(
     };
 
     if confirmation.is_needed(as_json) {
-        erase::confirm("these files and the stored turns that used them").await?;
+        let description = "these files and the stored turns that used them";
+        erase::confirm(description, erase::Recoverable::Items).await?;
     }
     for file in &files {
         api.delete(&format!("/v1/files/{}", json_text(&file["id"])))

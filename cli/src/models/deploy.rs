@@ -1,6 +1,7 @@
-//! `izar models deploy` and `scale`: sends the settings that were given, and says what has changed.
+//! `izar models deploy` and `scale`: pulls a missing model, sends the settings that were given, and says what has
+//! changed.
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use clap::Args;
 use izar_admin_types::{
     DeployResult, DeploymentPlan, DeploymentView, ReplicaSplitSetting, SettingChange,
@@ -8,18 +9,24 @@ use izar_admin_types::{
 use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, WeightQuantization,
+    WeightRounding,
 };
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
-use super::{scaling, wait};
+use super::plan::fit::FitSettings;
+use super::planned_pull::{DeployRequest, PlannedPull};
+use super::source::{self, ClusterModel, DeployModelSource};
+use super::{calling, scaling, wait};
+use crate::hub::ModelHubArgs;
 use crate::names::{ResourceKind, warn_if_similar};
 use crate::{GlobalArgs, show};
 
 #[derive(Debug, Args)]
 pub struct DeployArgs {
-    /// Name of a model (uses its newest revision), the first digits of a revision, or the name of a
-    /// deployment (keeps its revision)
+    /// Name of a model (uses its newest revision), the first digits of a revision, the name of a
+    /// deployment (keeps its revision), or OWNER/NAME[:QUANTIZATION] on a hub or the address of its
+    /// page (pulls the model if it is missing, and then waits)
     model: String,
     /// Name that requests use [default: the model's name]
     #[arg(long)]
@@ -44,6 +51,10 @@ pub struct DeployArgs {
     /// only if nothing else fits; int16 for embedding models]
     #[arg(long)]
     quant: Option<WeightQuantization>,
+    /// How int4 and int4-experts round a language model's weights: calibrated (loses less quality; each
+    /// agent calibrates at its first start of the model) or plain [default: calibrated]
+    #[arg(long, value_name = "calibrated|plain")]
+    rounding: Option<WeightRounding>,
     /// Precision of activations with int4 and int8 weights: int8, int16, or auto (int8, with
     /// exceptions such as embedding models) [default: auto]
     #[arg(long)]
@@ -55,11 +66,11 @@ pub struct DeployArgs {
     /// Format of the key-value cache: f16, f32, or on a GPU bf16 [default: f16]
     #[arg(long)]
     cache_type: Option<KvCacheDtype>,
-    /// Size of the key-value cache of each replica, or of each part of a split one, in MiB [default: what is left of a GPU; on a CPU one full context, and at least 512]
+    /// Size of the key-value cache of each replica, or of each part of a split one, in MiB; 0 means a fixed 512 on a CPU, and what is left of a GPU [default: what is left of a GPU; on a CPU --max-batch contexts, but beyond one at most a quarter of the free memory, and at least 512]
     #[arg(long)]
     cache_mib: Option<u64>,
     /// Split each replica over this many processes, or GPUs from --device on, of one agent; each
-    /// has its own cache; auto takes the fewest GPUs that fit [default: auto with --device cuda, else 1]
+    /// has its own cache; auto takes the fewest GPUs that fit, and prefers an even split [default: auto with --device cuda, else 1]
     #[arg(long)]
     split: Option<ReplicaSplitSetting>,
     /// Threads of each replica; auto or 0 means the agent's engine.threads, or else all cores, shared with
@@ -122,6 +133,11 @@ pub struct DeployArgs {
     /// Only show what would change; fail if that does not fit beside what runs now
     #[arg(long, conflicts_with = "wait")]
     dry_run: bool,
+    /// Pull a missing model even if it fits on no connected agent
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    hub: ModelHubArgs,
 }
 
 fn parse_threads(text: &str) -> Result<u32, &'static str> {
@@ -163,24 +179,49 @@ pub fn parse_idle_seconds(text: &str) -> Result<u32, &'static str> {
 }
 
 pub async fn run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    ensure!(
+        !args.model.trim().is_empty(),
+        "the model's name is empty; give one from `izar models list`, or OWNER/NAME on a hub"
+    );
     warn_of_repeated_labels(&args.label);
-    if args.dry_run {
-        return dry_run(args, globals).await;
-    }
     let admin = globals.admin();
-    let mut result: DeployResult = admin.post("/v1/deployments", &deploy_body(args)).await?;
+    let source = source::find(&args.model, args.name.as_deref(), &args.hub, &admin).await?;
+    let (model, is_pulled) = match source {
+        DeployModelSource::Cluster(model) => (model, false),
+        DeployModelSource::Hub(missing) => {
+            match PlannedPull::fetch(&missing, &args.hub, pull_request(args), globals).await {
+                Ok(planned) if args.dry_run => return planned.print(globals),
+                Ok(planned) => {
+                    let name = planned.run(args.force, globals).await?;
+                    (ClusterModel::named(&name), true)
+                }
+                Err(error) => (missing.take_namesake(error)?, false),
+            }
+        }
+    };
+    let body = deploy_body(args, &model);
+    if args.dry_run {
+        return dry_run(args, &body, globals).await;
+    }
+    let result = admin.post("/v1/deployments", &body).await;
+    let mut result: DeployResult = result.map_err(|error| with_next_step(error, &args.model))?;
     result.warnings.iter().for_each(|text| print_warning(text));
     warn_if_unintended(args, &result, &admin).await;
     if !globals.json {
         show::print(false, &result, format_deploy_result)?;
     }
-    if args.wait {
+    // After a pull, the next thing that its user does is to call the model.
+    let waits = args.wait || (is_pulled && result.deployment.blocked.is_empty());
+    if waits {
         result.deployment = wait::until_ready(&admin, &result.deployment).await?;
     }
-    if args.wait || globals.json {
+    if waits || globals.json {
         show::print(globals.json, &result, |result| {
             format_state(&result.deployment)
         })?;
+    }
+    if !globals.json && source::may_be_on_hub(&args.model) && result.deployment.wanted > 0 {
+        show::write(&calling::describe(&result.deployment, globals).await)?;
     }
     Ok(())
 }
@@ -194,11 +235,10 @@ pub async fn scale(name: &str, replicas: u32, globals: &GlobalArgs) -> anyhow::R
     show::print(globals.json, &result, format_deploy_result)
 }
 
-async fn dry_run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+async fn dry_run(args: &DeployArgs, body: &Value, globals: &GlobalArgs) -> anyhow::Result<()> {
     let admin = globals.admin();
-    let plan: DeploymentPlan = admin
-        .post("/v1/deployment-plan", &deploy_body(args))
-        .await?;
+    let plan = admin.post("/v1/deployment-plan", body).await;
+    let plan: DeploymentPlan = plan.map_err(|error| with_next_step(error, &args.model))?;
     plan.outcome
         .warnings
         .iter()
@@ -211,6 +251,17 @@ async fn dry_run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> 
         plan.outcome.deployment.name
     );
     Ok(())
+}
+
+/// If the controller does not know the model, adds how to get it.
+fn with_next_step(error: anyhow::Error, model: &str) -> anyhow::Error {
+    let refusal = error.root_cause().to_string();
+    if !refusal.starts_with(&format!("model: there is no {model};")) {
+        return error;
+    }
+    anyhow!(
+        "{refusal}; to pull a model from a hub, give OWNER/NAME, and for files on this machine, first run `izar models import PATH`"
+    )
 }
 
 pub fn print_warning(text: &str) {
@@ -261,8 +312,28 @@ async fn warn_if_unintended(args: &DeployArgs, result: &DeployResult, admin: &Ad
     }
 }
 
+fn pull_request(args: &DeployArgs) -> DeployRequest<'_> {
+    DeployRequest {
+        name: args.name.as_deref(),
+        engine: args.engine.as_deref(),
+        device: args.device,
+        is_at_all_sites: args.sites.is_empty(),
+        fit: FitSettings {
+            quant: args.quant,
+            max_context: args.max_context,
+            max_batch: args.max_batch,
+            split: match args.split {
+                Some(ReplicaSplitSetting::Parts(parts)) => Some(parts),
+                _ => None,
+            },
+            cache_bytes: args.cache_mib.unwrap_or(0).saturating_mul(1 << 20),
+            uses_draft_layers: args.draft.as_deref() == Some("mtp"),
+        },
+    }
+}
+
 /// Options that were not given are null: the controller leaves these settings unchanged.
-fn deploy_body(args: &DeployArgs) -> Value {
+fn deploy_body(args: &DeployArgs, model: &ClusterModel) -> Value {
     let labels = (args.no_label || !args.label.is_empty()).then(|| {
         args.label
             .iter()
@@ -270,8 +341,8 @@ fn deploy_body(args: &DeployArgs) -> Value {
             .collect::<std::collections::BTreeMap<_, _>>()
     });
     let mut body = json!({
-        "name": args.name,
-        "model": args.model,
+        "name": args.name.as_ref().or(model.default_name.as_ref()),
+        "model": model.model,
         "replicas": args.replicas,
         "max_batch": args.max_batch,
         "max_context": args.max_context,
@@ -307,6 +378,7 @@ fn deploy_body(args: &DeployArgs) -> Value {
         ),
         ("nodes", json!(args.nodes)),
         ("threads", json!(args.threads)),
+        ("rounding", json!(args.rounding)),
     ] {
         if !value.is_null() {
             body[field] = value;
@@ -447,7 +519,10 @@ mod tests {
     }
 
     fn deploy(arguments: &[&str]) -> Value {
-        deploy_body(&Line::parse_from(["deploy", "m"].iter().chain(arguments)).deploy)
+        deploy_body(
+            &Line::parse_from(["deploy", "m"].iter().chain(arguments)).deploy,
+            &ClusterModel::named("m"),
+        )
     }
 
     #[test]
@@ -466,6 +541,8 @@ mod tests {
             (2, 0),
             "the model and an empty group: {bare}"
         );
+        assert!(bare.get("rounding").is_none());
+        assert_eq!(deploy(&["--rounding", "plain"])["rounding"], "plain");
         let all = deploy(&["--replicas", "2", "--label", "rack=r7", "--apart"]);
         assert_eq!(
             (&all["replicas"], &all["constraints"]["apart"]),

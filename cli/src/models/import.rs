@@ -69,22 +69,25 @@ pub async fn run(args: &ModelImportArgs, globals: &GlobalArgs) -> anyhow::Result
         let file = crate::printable::line(&file.to_string_lossy());
         eprintln!("importing {file}, the only model directly in this folder");
     }
-    register(
-        &globals.admin(),
-        &import_body(args, globals.url().is_some())?,
-        "copied",
-        globals.json,
-    )
-    .await
+    let request = import_body(args, globals.url().is_some())?;
+    let model = register(&globals.admin(), &request, "copied", globals.json).await?;
+    show::print(globals.json, &model, format_registered)
 }
 
-/// Requests an import, and prints its progress and result. `verb` says what happens to the files.
+pub fn format_registered(model: &ModelView) -> String {
+    format!(
+        "{} is registered as revision {}\n",
+        model.name, model.revision
+    )
+}
+
+/// Requests an import, and prints its progress. `verb` says what happens to the files.
 pub async fn register(
     admin: &AdminClient,
     request: &Value,
     verb: &str,
     json: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<ModelView> {
     let models_before = ResourceKind::MODEL.list(admin).await;
     let shown_percent = Cell::new(0);
     let model: anyhow::Result<ModelView> = tokio::select! {
@@ -96,9 +99,7 @@ pub async fn register(
     }
     let model = model?;
     models_before.warn_if_similar(&model.name);
-    show::print(json, &model, |m| {
-        format!("{} is registered as revision {}\n", m.name, m.revision)
-    })
+    Ok(model)
 }
 
 /// Prints a line whenever an import has done another percent.

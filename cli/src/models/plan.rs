@@ -1,5 +1,10 @@
 //! `izar models plan`: what fits where, from a model's configuration alone.
 
+pub mod fit;
+pub mod hardware;
+mod table;
+mod unusable_gpus;
+
 use std::io::Read;
 use std::path::Path;
 
@@ -10,7 +15,6 @@ use izar_client::admin::percent_encode;
 use izar_common::wire::agent::WeightQuantization;
 use izar_formats::model::weights::WeightSource;
 use izar_formats::{gguf, hub_files};
-use izar_hub::HubModelRef;
 use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
 use izar_scheduler::sizing::USABLE_HOST_MEMORY_PERCENT;
 use izar_scheduler::sizing::hardware::ServerDeviceGroup;
@@ -20,8 +24,11 @@ use izar_scheduler::sizing::report::{
 use izar_sizing::ModelFootprint;
 use serde_json::Value;
 
-use crate::hub::ModelHubArgs;
+use super::source;
+use crate::hub::{HubCaArgs, ModelHubArgs};
 use crate::{GlobalArgs, show};
+use hardware::HardwareListing;
+use table::{format_layouts, format_memory};
 
 /// Configurations have a few kilobytes.
 const MAX_MODEL_CONFIG_BYTES: u64 = 1 << 20;
@@ -30,7 +37,7 @@ const GPUS_FLAG_HINT: &str = "name the GPUs to plan for, as in --gpus 8xA100-80G
 
 #[derive(Debug, Args)]
 pub struct ModelPlanArgs {
-    /// An imported model, OWNER/NAME[:QUANTIZATION] on a hub, or on this machine a folder, a .gguf file or a config.json
+    /// An imported model, OWNER/NAME[:QUANTIZATION] on a hub or the address of its page, or on this machine a folder, a .gguf file or a config.json
     model: String,
     /// The GPUs of one server, such as 8xA100-80GB; files then need no cluster [default: the connected servers]
     #[arg(long)]
@@ -49,19 +56,75 @@ pub struct ModelPlanArgs {
     draft: Option<String>,
     #[command(flatten)]
     hub: ModelHubArgs,
+    #[command(flatten)]
+    hub_ca: HubCaArgs,
+}
+
+/// The command that deploys what was planned, without the options that depend on the server.
+struct DeployCommandHint {
+    introduction: String,
+    model: String,
+    /// The options that the plan was made for, each after a space.
+    options: String,
+}
+
+impl DeployCommandHint {
+    fn new(args: &ModelPlanArgs) -> Self {
+        // `deploy` takes the name of a draft model, and not its files.
+        let draft = args.draft.as_deref().map(|draft| match draft {
+            "ngram" | "mtp" | "none" => draft,
+            _ if Path::new(draft).exists() => "DRAFT_NAME",
+            _ => draft,
+        });
+        let options = [
+            args.max_context
+                .map(|tokens| format!(" --max-context {tokens}")),
+            args.max_batch
+                .map(|requests| format!(" --max-batch {requests}")),
+            draft.map(|draft| format!(" --draft {draft}")),
+        ];
+        Self {
+            introduction: "to deploy it, run".to_owned(),
+            model: args.model.clone(),
+            options: options.into_iter().flatten().collect(),
+        }
+    }
+
+    /// For a model that the cluster will know as `name` after this step.
+    fn needs_first(&mut self, step: &str, name: &str) {
+        self.introduction = format!("after the {step}, run");
+        self.model = name.to_owned();
+    }
+
+    fn format(&self, chosen: &str) -> String {
+        let Self {
+            introduction,
+            model,
+            options,
+        } = self;
+        format!("{introduction}: izar models deploy {model} {chosen}{options}")
+    }
 }
 
 pub async fn run(args: &ModelPlanArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = Path::new(&args.model);
+    let mut deploy_hint = DeployCommandHint::new(args);
     let report = if path.exists() {
+        deploy_hint.needs_first("import", "NAME");
         let footprint = read_footprint(path).with_context(|| format!("read {}", path.display()))?;
         compute_sizing(args, &footprint, local_weights_bytes(path), globals).await?
-    } else if let Some(model) = HubModelRef::parse_unless_file(&args.model)
-        && !is_imported(&args.model, globals).await
+    } else if source::may_be_on_hub(&args.model)
+        && (args.hub.has_revision() || !is_imported(&args.model, globals).await)
     {
+        let model = args.hub.complete(args.model.parse()?)?;
+        deploy_hint.needs_first("pull", model.name());
         let download_plan = args
             .hub
-            .fetch_download_plan(&model, izar_hub::ModelPullOptions::default())
+            .fetch_download_plan(
+                &model,
+                izar_hub::ModelPullOptions::default(),
+                args.hub_ca.ca.as_deref(),
+            )
             .await?;
         let footprint = download_plan.footprint().context(
             "only language models need a plan; others take about the size of their files",
@@ -81,7 +144,14 @@ pub async fn run(args: &ModelPlanArgs, globals: &GlobalArgs) -> anyhow::Result<(
         !report.servers.is_empty(),
         "no agent is connected; {GPUS_FLAG_HINT}"
     );
-    show::print(globals.json, &report, format_report)
+    let warnings = if args.gpus.is_none() && !globals.json {
+        unusable_gpus::fetch_warnings(&globals.admin()).await
+    } else {
+        String::new()
+    };
+    show::print(globals.json, &report, |report| {
+        format_report(report, &deploy_hint) + &warnings
+    })
 }
 
 /// The names of imported models may have a slash too.
@@ -128,9 +198,10 @@ async fn compute_sizing(
 ) -> anyhow::Result<SizingReport> {
     let hardware = match &args.gpus {
         Some(gpus) => vec![gpus.clone()],
-        None => fetch_server_hardware(globals)
+        None => HardwareListing::fetch(&globals.admin())
             .await
-            .with_context(|| format!("without a cluster, {GPUS_FLAG_HINT}"))?,
+            .with_context(|| format!("without a cluster, {GPUS_FLAG_HINT}"))?
+            .usable_servers(),
     };
     let inputs = SizingReportOptions {
         quant: args.quant,
@@ -218,8 +289,11 @@ fn plan_request_path(args: &ModelPlanArgs) -> String {
     )
 }
 
-fn format_report(report: &SizingReport) -> String {
-    let tables: String = report.servers.iter().map(format_server).collect();
+fn format_report(report: &SizingReport, deploy_hint: &DeployCommandHint) -> String {
+    let servers = report.servers.iter();
+    let tables: String = servers
+        .map(|server| format_server(server, deploy_hint))
+        .collect();
     let disks: String = report.disks.iter().map(format_disks).collect();
     format!(
         "{tables}Memory is for each GPU or host, with nothing else on it. The full context has {} tokens.\n\
@@ -244,39 +318,22 @@ fn format_disks(requirement: &DiskRequirement) -> String {
     text
 }
 
-fn format_server(server: &ServerReplicaLayouts) -> String {
+fn format_server(server: &ServerReplicaLayouts, deploy_hint: &DeployCommandHint) -> String {
     let hardware = &server.hardware;
     let layouts = &server.layouts;
-    let size = |bytes: u64| match bytes >> 30 {
-        0 => format!("{} MiB", bytes.div_ceil(1 << 20)),
-        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
-    };
-    let row = |layout: &ReplicaLayout| {
-        let if_fits = |text: String| show::or_dash(layout.fits.then_some(text));
-        vec![
-            layout.split.min(hardware.gpus).to_string(),
-            layout.quant.to_string(),
-            size(layout.weight_bytes),
-            if layout.fits { "yes" } else { "no" }.to_owned(),
-            if_fits(size(layout.cache_bytes)),
-            if_fits(layout.context.to_string()),
-            if_fits(layout.requests.to_string()),
-        ]
-    };
-    let rows: Vec<_> = layouts.iter().map(row).collect();
-    let table = show::table(
-        &[
-            "GPUS", "QUANT", "WEIGHTS", "FITS", "CACHE", "CONTEXT", "REQUESTS",
-        ],
-        &rows,
-    );
-    let (title, device) = match hardware.gpus {
-        0 => (format!("CPU with {}", size(hardware.memory_bytes)), "cpu"),
-        gpus => (format!("{gpus} x {}", hardware.name), "cuda"),
-    };
+    let size = format_memory;
+    let device = if hardware.gpus == 0 { "cpu" } else { "cuda" };
     let verdict = match layouts.iter().find(|layout| layout.default) {
-        Some(ReplicaLayout { quant, split, .. }) => {
-            format!("deploy chooses: --device {device} --quant {quant} --split {split}")
+        Some(layout) => {
+            let ReplicaLayout { quant, split, .. } = layout;
+            let chosen = format!("--device {device} --quant {quant} --split {split}");
+            // An existing deployment would keep its cache. On a GPU, 0 means all that is left.
+            let cache_mib = match hardware.gpus {
+                0 => layout.cache_bytes.div_ceil(1 << 20),
+                _ => 0,
+            };
+            let command = deploy_hint.format(&format!("{chosen} --cache-mib {cache_mib}"));
+            format!("deploy chooses: {chosen}\n{command}")
         }
         None if layouts.is_empty() => "this --quant needs a GPU".to_owned(),
         None => {
@@ -302,7 +359,35 @@ fn format_server(server: &ServerReplicaLayouts) -> String {
         ),
         _ => String::new(),
     };
-    format!("{title}\n{table}{verdict}{split_note}{adapters}\n\n")
+    let calibration = match layouts.iter().find(|layout| layout.default) {
+        Some(layout) if layout.calibration_bytes > 0 => format!(
+            "\ncalibrating takes up to {} of host memory, before the weights are loaded",
+            size(layout.calibration_bytes)
+        ),
+        _ => String::new(),
+    };
+    let tables = format_ngram_tables(layouts, size);
+    let table = format_layouts(server);
+    format!("{table}{verdict}{split_note}{adapters}{calibration}{tables}\n\n")
+}
+
+/// The line about a model's n-gram tables, if it has any.
+fn format_ngram_tables(layouts: &[ReplicaLayout], size: impl Fn(u64) -> String) -> String {
+    let layout = layouts.iter().find(|layout| layout.default);
+    let Some(layout) = layout
+        .or(layouts.first())
+        .filter(|layout| layout.ngram_table_bytes > 0)
+    else {
+        return String::new();
+    };
+    let on_disk = "they stay on disk, and the disk sets the speed";
+    let warning = match layout.ngram_tables_fit {
+        Some(true) => String::new(),
+        Some(false) => format!("\nwarning: this server has too little, so {on_disk}"),
+        None => format!("; on a server with too little, {on_disk}"),
+    };
+    let bytes = size(layout.ngram_table_bytes);
+    format!("\nthe n-gram tables take {bytes} of host memory in each replica{warning}")
 }
 
 /// The flag that describes an agent with this much memory in all.

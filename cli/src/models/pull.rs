@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::Args;
-use izar_admin_types::ModelPullUploadSession;
+use izar_admin_types::{ModelPullUploadSession, ModelView};
 use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
 use izar_common::id::{Hash, NodeId};
 use izar_common::wire::agent::WeightQuantization;
@@ -18,15 +18,15 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use super::import::register;
-use super::plan;
-use crate::hub::ModelHubArgs;
+use super::import::{format_registered, register};
+use super::{origins, plan};
+use crate::hub::{HubCaArgs, ModelHubArgs};
 use crate::{GlobalArgs, show};
 use izar_terminal::progress;
 
 #[derive(Debug, Args)]
 pub struct ModelPullArgs {
-    /// OWNER/NAME; among GGUF files, OWNER/NAME:QUANTIZATION (such as Q8_0) or OWNER/NAME:FILE
+    /// OWNER/NAME, or the address of its page; among GGUF files, OWNER/NAME:QUANTIZATION (such as Q8_0) or OWNER/NAME:FILE
     #[arg(required_unless_present = "discard")]
     model: Option<HubModelRef>,
     /// Name of the model in the cluster [default: its NAME on the hub]
@@ -37,6 +37,8 @@ pub struct ModelPullArgs {
     to: Option<PathBuf>,
     #[command(flatten)]
     hub: ModelHubArgs,
+    #[command(flatten)]
+    hub_ca: HubCaArgs,
     /// Pre-tokenizer of a GGUF file that does not state it, as for `izar models import`
     #[arg(long, value_name = "NAME")]
     pre_tokenizer: Option<String>,
@@ -54,6 +56,14 @@ pub struct ModelPullArgs {
     discard: bool,
 }
 
+/// How a pulled model is registered.
+pub struct PullRegistration<'a> {
+    pub name: &'a str,
+    pub engine: Option<&'a NodeId>,
+    pub pre_tokenizer: Option<&'a str>,
+    pub encrypt: bool,
+}
+
 /// A controller as the destination of a download. It checks the hashes when it imports.
 struct ModelPullControllerSink {
     admin: AdminClient,
@@ -65,18 +75,22 @@ struct ModelPullControllerSink {
 
 pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let admin = globals.admin();
-    let Some(model) = &args.model else {
+    let Some(typed) = &args.model else {
         let response: Value = admin.delete("/v1/pulls").await?;
         return show::print(globals.json, &response, |response| {
             format!("unfinished pulls deleted: {}\n", response["discarded"])
         });
     };
+    let model = &args.hub.complete(typed.clone())?;
     let name = args.name.as_deref().unwrap_or(model.name());
     let pull_options = ModelPullOptions {
         pre_tokenizer: args.pre_tokenizer.clone(),
         is_external: args.engine.is_some(),
     };
-    let plan = args.hub.fetch_download_plan(model, pull_options).await?;
+    let plan = args
+        .hub
+        .fetch_download_plan(model, pull_options, args.hub_ca.ca.as_deref())
+        .await?;
     if let Some(dir) = &args.to {
         let dir = std::path::absolute(dir).context("--to")?;
         let path = dir.display();
@@ -84,7 +98,7 @@ pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()
             .engine
             .as_ref()
             .map_or(String::new(), |engine| format!(" --engine {engine}"));
-        let pulled = json!({ "model": model.to_string(), "hub_revision": plan.revision(), "path": path.to_string(), "files": plan.files() });
+        let pulled = json!({ "model": typed.to_string(), "hub_revision": plan.revision(), "path": path.to_string(), "files": plan.files() });
         download(model, plan, DownloadFolder::new(dir.clone())).await?;
         return show::print(globals.json, &pulled, |_| {
             format!(
@@ -102,18 +116,45 @@ pub async fn run(args: ModelPullArgs, globals: &GlobalArgs) -> anyhow::Result<()
             "{model} fits on no connected agent, even at 4 bits; `izar models plan {model}` shows what it needs, and --force downloads it anyway"
         );
     }
+    let registration = PullRegistration {
+        name,
+        engine: args.engine.as_ref(),
+        pre_tokenizer: args.pre_tokenizer.as_deref(),
+        encrypt: args.encrypt,
+    };
+    let pulled = into_cluster(model, plan, registration, globals).await?;
+    show::print(globals.json, &pulled, format_registered)
+}
+
+/// Downloads a model to the controller, and registers it. Progress goes to standard error.
+pub async fn into_cluster(
+    model: &HubModelRef,
+    plan: DownloadPlan,
+    registration: PullRegistration<'_>,
+    globals: &GlobalArgs,
+) -> anyhow::Result<ModelView> {
+    let PullRegistration {
+        name,
+        engine,
+        pre_tokenizer,
+        encrypt,
+    } = registration;
+    let admin = globals.admin();
     let controller = ModelPullControllerSink {
         admin: admin.clone(),
         runtime: Handle::current(),
         name: name.to_owned(),
-        encrypt: args.encrypt,
+        encrypt,
         pull_id: None,
     };
     let pull_id = download(model, plan, controller).await?.pull_id;
-    let request = json!({ "name": name, "pull": pull_id, "engine": args.engine, "pre_tokenizer": args.pre_tokenizer, "encrypt": args.encrypt });
-    register(&admin, &request, "checked", globals.json).await.map_err(|error| {
+    let request = json!({ "name": name, "pull": pull_id, "engine": engine, "pre_tokenizer": pre_tokenizer, "encrypt": encrypt });
+    let pulled = register(&admin, &request, "checked", globals.json).await.map_err(|error| {
         anyhow!("{error:#}; the intact files are kept: run this command again, or `izar models pull --discard`")
-    })
+    })?;
+    // The pull has worked, also for a user who has no cache folder.
+    let _ = origins::record(model, &pulled.revision);
+    Ok(pulled)
 }
 
 /// Whether any server could run the model, if nothing else ran there.

@@ -8,7 +8,7 @@ use izar_common::id::{NodeId, TurnId};
 
 use crate::alerts;
 use crate::listings::format_prompt_tokens;
-use crate::show::{bytes, or_dash, time};
+use crate::show::{bytes, or_dash, outdated_note, time};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TopTab {
@@ -149,7 +149,12 @@ fn deployments_table(overview: &DashboardOverview) -> TopTable {
     TopTable::from_truncated(&overview.deployments, headers, |deployment| TopTableRow {
         cells: cells![
             deployment.name,
-            format!("{}/{}", deployment.ready, deployment.wanted),
+            format!(
+                "{}/{}{}",
+                deployment.ready + deployment.serving_outdated,
+                deployment.wanted,
+                outdated_note(deployment.serving_outdated)
+            ),
             deployment.queued,
             or_dash(deployment.p95_ms),
             deployment.detail,

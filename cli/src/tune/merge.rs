@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_formats::adapter::{LoraAdapter, LoraPair};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::peft::PeftAdapter;

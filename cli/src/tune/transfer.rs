@@ -29,11 +29,14 @@ pub async fn import(
             .with_context(|| peft::unusable_adapter_message(folder))?;
     }
     let base_model = settings.base_model.unwrap_or_default();
-    let fields = [
+    let mut fields = vec![
         ("model", model),
         ("suffix", suffix),
         ("base_model_name_or_path", base_model.as_str()),
     ];
+    if settings.selects_layers {
+        fields.push(("layers_to_transform", "true"));
+    }
     let bytes = converter.bytes();
     let parts = (0..converter.part_count()).map(move |index| {
         converter

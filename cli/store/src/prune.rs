@@ -1,6 +1,6 @@
 //! `izar backup --keep` and `--remove-foreign`: removes backups, and the files that only they needed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use izar_backup::erasure_label::{self, ParsedErasureListFileName};
 use izar_backup::lineage::BackupDescendantChecker;
@@ -9,15 +9,25 @@ use izar_backup::{BackupHeader, segment};
 use super::location::{BackupLocation, StoredBackup};
 use super::ownership::BackupsByOwnership;
 
+const DAY_MS: u64 = 86_400_000;
+
+/// Which backups stay, besides their bases.
+#[derive(Debug, Clone, Copy)]
+pub struct BackupRetention {
+    pub newest: usize,
+    /// The first backup of each day stays for this many further days with backups.
+    pub days: usize,
+}
+
 /// Removes the site's outdated backups of the same kind as the one just created, and audit segments that
 /// no backup needs. Returns their names. Also removes the lists of erasures that the new one replaces.
 pub async fn run(
     location: &BackupLocation,
     ownership: &BackupsByOwnership,
     latest: &BackupHeader,
-    keep: usize,
+    retention: BackupRetention,
 ) -> anyhow::Result<Vec<String>> {
-    let mut removed = outdated_backups(ownership, latest, keep);
+    let mut removed = outdated_backups(ownership, latest, retention);
     for name in &removed {
         location.remove(name).await?;
     }
@@ -126,7 +136,7 @@ fn unneeded_segments(
     names.into_iter().filter(is_old).collect()
 }
 
-/// Names of the backups to remove, so that `keep` remain of the same kind as `latest`: the same history and master key,
+/// Names of the backups to remove, so that `retention` holds for those of the same kind as `latest`: the same history and master key,
 /// and with or without weights. `latest` itself always remains. The order follows the log position in the backups,
 /// because a clock may have been wrong.
 ///
@@ -135,7 +145,7 @@ fn unneeded_segments(
 fn outdated_backups(
     ownership: &BackupsByOwnership,
     latest: &BackupHeader,
-    keep: usize,
+    retention: BackupRetention,
 ) -> Vec<String> {
     let stored = &ownership.all;
     let foreign_headers: Vec<_> = ownership.headers(&ownership.foreign).collect();
@@ -148,14 +158,19 @@ fn outdated_backups(
     let latest_entry = newest_first.iter().find(|(header, _)| *header == latest);
     let latest_full = latest_entry.and_then(|(_, backup)| full_backup_name(backup, stored));
     let mut needs_spare = latest.base.is_some();
-    let mut free_slots = keep.saturating_sub(1);
-    let mut needed = BTreeSet::new();
+    let mut free_slots = retention.newest.saturating_sub(1);
+    let is_same_kind = |header: &BackupHeader, backup: &StoredBackup| {
+        ownership.own.contains(&backup.name)
+            && (&header.master_key, header.models) == (&latest.master_key, latest.models)
+            && !is_shared(header, latest, &foreign_headers)
+    };
+    let restorable = newest_first.iter().copied().filter(|(header, backup)| {
+        is_same_kind(header, backup) && full_backup_name(backup, stored).is_some()
+    });
+    let mut needed = daily_backups(restorable, latest, retention.days);
     let mut outdated = Vec::new();
     for (header, backup) in newest_first {
-        let is_candidate = header != latest
-            && ownership.own.contains(&backup.name)
-            && (&header.master_key, header.models) == (&latest.master_key, latest.models)
-            && !is_shared(header, latest, &foreign_headers);
+        let is_candidate = header != latest && is_same_kind(header, backup);
         let full = full_backup_name(backup, stored);
         if needs_spare && is_candidate && full.is_some() && full != latest_full {
             needed.insert(&backup.name);
@@ -172,6 +187,32 @@ fn outdated_backups(
         }
     }
     outdated
+}
+
+/// The names of the first backups of the day of `latest`, and of the `days` days before it that have any. A first backup
+/// is known as soon as it is taken, and the days without backups do not count, so no jump of a clock removes them all.
+fn daily_backups<'a>(
+    newest_first: impl Iterator<Item = (&'a BackupHeader, &'a StoredBackup)>,
+    latest: &BackupHeader,
+    days: usize,
+) -> BTreeSet<&'a String> {
+    if days == 0 {
+        return BTreeSet::new();
+    }
+    let today = latest.taken_ms / DAY_MS;
+    let mut first_of_day = BTreeMap::new();
+    let mut earlier_days = 0;
+    for (header, backup) in newest_first {
+        let day = header.taken_ms / DAY_MS;
+        if day != today && !first_of_day.contains_key(&day) {
+            if earlier_days == days {
+                break;
+            }
+            earlier_days += 1;
+        }
+        first_of_day.insert(day, &backup.name);
+    }
+    first_of_day.into_values().collect()
 }
 
 /// Whether the site of `latest` inherited a backup from a history that continued without it, or that another copy
@@ -218,7 +259,11 @@ mod tests {
     }
 
     fn outdated(all: Vec<StoredBackup>, latest: &BackupHeader, keep: usize) -> Vec<String> {
-        super::outdated_backups(&survey(&all, &all, latest), latest, keep)
+        super::outdated_backups(&survey(&all, &all, latest), latest, newest(keep))
+    }
+
+    fn newest(newest: usize) -> BackupRetention {
+        BackupRetention { newest, days: 0 }
     }
 
     /// A backup whose number is its last entry.
@@ -294,7 +339,10 @@ mod tests {
         ];
         let latest = all[4].header.as_ref().unwrap();
         let ownership = survey(&all, &all[..1], latest);
-        assert_eq!(super::outdated_backups(&ownership, latest, 1), ["east3"]);
+        assert_eq!(
+            super::outdated_backups(&ownership, latest, newest(1)),
+            ["east3"]
+        );
         assert_eq!(
             Vec::from_iter(&ownership.foreign),
             ["east2", "east7", "east99"]
@@ -360,6 +408,45 @@ mod tests {
 
         let latest = link(7).header.unwrap();
         assert!(outdated([1, 5, 6, 7].map(link).into(), &latest, 2).is_empty());
+    }
+
+    /// Takes a backup at each of these hours, and prunes after it. Returns the hours of those that remain.
+    fn remaining_hours(hours: impl Iterator<Item = u64>, chain_length: u64) -> Vec<u64> {
+        let retention = BackupRetention { newest: 2, days: 3 };
+        let mut all: Vec<StoredBackup> = Vec::new();
+        for (applied, hour) in (0..).zip(hours) {
+            let mut backup = stored("east", applied);
+            let header = backup.header.as_mut().unwrap();
+            header.taken_ms = hour * 3_600_000;
+            header.base = (applied % chain_length != 0).then(|| izar_backup::BaseBackupRef {
+                name: format!("east{}", applied - 1),
+                nonce: "0".into(),
+            });
+            let latest = header.clone();
+            all.push(backup);
+            let removed = outdated_backups(&survey(&all, &all, &latest), &latest, retention);
+            all.retain(|backup| !removed.contains(&backup.name));
+            assert!(all.iter().all(|backup| backup.base_names(&all).is_ok()));
+        }
+        let headers = all.iter().flat_map(|backup| &backup.header);
+        headers.map(|header| header.taken_ms / 3_600_000).collect()
+    }
+
+    #[test]
+    fn the_first_backup_of_each_day_stays_with_its_bases() {
+        assert_eq!(remaining_hours(0..130, 1), [48, 72, 96, 120, 128, 129]);
+        assert_eq!(
+            remaining_hours(0..128, 5),
+            [
+                45, 46, 47, 48, 70, 71, 72, 95, 96, 120, 121, 122, 123, 124, 125, 126, 127
+            ]
+        );
+    }
+
+    #[test]
+    fn a_clock_that_jumps_ahead_costs_one_daily_backup() {
+        let hours = (0..100).chain([24_000]).chain(100..103);
+        assert_eq!(remaining_hours(hours, 1), [48, 72, 96, 24_000, 101, 102]);
     }
 
     #[test]

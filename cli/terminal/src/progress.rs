@@ -22,7 +22,10 @@ pub fn download_reporter(model: String) -> impl FnMut(ImportProgress) + Send {
             percent(done)
         );
         match last_line {
-            None if done == 0 => eprintln!("downloading {model}, {}", show::bytes(total)),
+            None if done == 0 => eprintln!(
+                "downloading {model}, {} (after Ctrl-C, the same command resumes)",
+                show::bytes(total)
+            ),
             None => eprintln!("resuming {model} at {amount}"),
             Some((last_time, last_done)) => {
                 let interval = if percent(done) > percent(last_done) {

@@ -122,6 +122,14 @@ pub fn short_hash(hash: &izar_common::id::Hash) -> String {
     hash.to_string()[..12].to_owned()
 }
 
+/// What follows a number of ready replicas that includes outdated ones: ` (1 outdated)`, or nothing.
+pub fn outdated_note(outdated: u32) -> String {
+    match outdated {
+        0 => String::new(),
+        count => format!(" ({count} outdated)"),
+    }
+}
+
 /// The value, or a dash if there is none.
 pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |v| v.to_string())

@@ -5,7 +5,7 @@ use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, WorkerId};
 use izar_common::manifest::ModelFormat;
 use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, KernelBackend, KvCacheDtype, WeightQuantization,
-    WorkerThreadAllotment,
+    WeightRounding, WorkerThreadAllotment,
 };
 use izar_common::wire::external::ExternalEngineSpec;
 use izar_state::PlacementConstraints;
@@ -99,6 +99,9 @@ pub struct DeploymentView {
     /// 0 means the model's own limit.
     pub max_context: u32,
     pub quant: WeightQuantization,
+    /// Present if Izar rounds a language model's weights to four bits, rather than keep them as its files have them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rounding: Option<WeightRounding>,
     pub kernels: KernelBackend,
     pub device: ComputeDevice,
     pub activations: ActivationPrecision,
@@ -213,7 +216,7 @@ pub struct DeploymentPlan {
     pub least_bytes: Option<u64>,
 }
 
-/// The parts of a replica, in an order to deploy: a number, or `auto` for the fewest cards that fit.
+/// The parts of a replica, in an order to deploy: a number, or `auto` for the fewest cards that fit, evenly if possible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", expecting = "expected a number or auto")]
 #[schemars(rename = "admin_types.deployments.Split")]
@@ -322,6 +325,12 @@ impl DeploymentView {
         scaled.max(self.wanted)
     }
 
+    /// The replicas with old settings that serve in place of missing ones.
+    pub fn serving_outdated(&self) -> u32 {
+        let serving = self.workers.iter().filter(|one| one.serves_outdated());
+        (serving.count() as u32).min(self.desired_replicas().saturating_sub(self.ready))
+    }
+
     /// Describes its engine for people: `int8 on cpu`, `vllm on cuda in 8 parts on each of 2 servers`.
     pub fn describe_engine(&self) -> String {
         let mut text = match &self.engine {
@@ -334,6 +343,9 @@ impl DeploymentView {
         }
         if let Some(engine) = self.engine.as_ref().filter(|engine| engine.nodes > 1) {
             text += &format!(" on each of {} servers", engine.nodes);
+        }
+        if let Some(rounding) = self.rounding {
+            text += &format!(", {rounding} rounding");
         }
         if let Some(draft) = &self.draft {
             text += &format!(", draft {draft}");
@@ -360,6 +372,11 @@ impl ReplicaView {
     /// Whether it counts toward the deployment's number of replicas.
     pub fn is_current(&self) -> bool {
         !self.outdated && !self.retiring
+    }
+
+    /// Whether it answers requests with old settings.
+    pub fn serves_outdated(&self) -> bool {
+        self.outdated && !self.retiring && self.state == ReplicaState::Ready
     }
 }
 

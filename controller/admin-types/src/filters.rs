@@ -6,7 +6,9 @@ use izar_common::id::{Hash, ProjectId};
 use izar_common::seal::KeyedHasher;
 pub use izar_state::access::filters::ProjectWordList;
 pub use izar_state::filter::{CategoryHitCount, FilterDirection, FilterVerdict, WordList};
-use izar_state::filter::{FilterFindings, MaskLabeler, PseudonymTable, TextFilter, TextSyntax};
+use izar_state::filter::{
+    FilterFindings, FoundValues, MaskLabeler, PseudonymTable, TextFilter, TextSyntax,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -62,12 +64,22 @@ impl WordListTestResult {
             let labeler = MaskLabeler::new(|number| KeyedHasher::new(b"sample").hash(number));
             let mut pseudonyms = PseudonymTable::new(EXAMPLE_PSEUDONYM_TAG);
             findings = FilterFindings::default();
-            TextFilter::new(list.clone(), direction, TextSyntax::Plain).check_prompt(
+            let mut found = FoundValues::default();
+            let sent = TextFilter::new(list.clone(), direction, TextSyntax::Plain).check_prompt(
                 text,
                 &labeler,
                 Some(&mut pseudonyms),
+                &mut found,
                 &mut findings,
-            )
+            );
+            let hider = found.hider(list, &labeler);
+            let hidden = hider.hide(
+                &sent,
+                TextSyntax::Plain,
+                Some(&mut pseudonyms),
+                &mut findings,
+            );
+            hidden.unwrap_or(sent)
         });
         let hits = findings.hits(list);
         Self {

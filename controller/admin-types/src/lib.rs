@@ -25,11 +25,14 @@ pub mod logs;
 pub mod master_key;
 mod old_names;
 pub mod overview;
+pub mod project_restore;
 pub mod reader;
 mod requests;
 pub mod routes;
+pub mod site_standing;
 pub mod sites;
 pub mod storage;
+pub mod survival;
 pub mod trace;
 pub mod users;
 
@@ -124,6 +127,24 @@ pub struct ControllerStatus {
     /// The alarms that this controller raises, by kind, each with its cause.
     #[serde(default)]
     pub alarms: BTreeMap<String, String>,
+    /// What `/readyz` says. Absent before version 0.5.0.
+    #[serde(default)]
+    pub ready: Option<bool>,
+    /// This site is new or restored, and has not yet had all that the other site's clients need.
+    #[serde(default)]
+    pub warming_up: bool,
+    /// This site is out of service for a planned stop.
+    #[serde(default)]
+    pub is_leaving: bool,
+    /// The other site has retired this one, which therefore refuses requests.
+    #[serde(default)]
+    pub is_retired: bool,
+    /// A controller of the retired partner answers, so its disks are not destroyed yet.
+    #[serde(default)]
+    pub retired_site_answers: bool,
+    /// The encrypted revisions that the latest backup with weights lacks, as `MODEL@REVISION`.
+    #[serde(default)]
+    pub encrypted_without_backup: Vec<String>,
 }
 
 /// How this controller's answer cache was used since its start.
@@ -208,6 +229,16 @@ pub struct DeploymentSummary {
     pub revision: Hash,
     pub wanted: u32,
     pub ready: u32,
+    /// Replicas with old settings that serve in place of missing ones. They are not part of `ready`.
+    #[serde(default)]
+    pub serving_outdated: u32,
+}
+
+impl DeploymentSummary {
+    /// The replicas that answer requests, with current or old settings.
+    pub fn serving(&self) -> u32 {
+        self.ready + self.serving_outdated
+    }
 }
 
 /// A key, without its secret.

@@ -22,6 +22,11 @@ pub struct DashboardOverview {
     pub leader: Option<NodeId>,
     pub controllers: Vec<ControllerRow>,
     pub partner: Option<PartnerSiteReport>,
+    #[serde(default)]
+    pub site_standing: crate::site_standing::SiteStandingReport,
+    /// Whether each site could carry on alone, this one first. It can be a few seconds old.
+    #[serde(default)]
+    pub alone: Vec<crate::survival::SurvivalVerdict>,
     pub counts: HealthyAndTotalCounts,
     /// The last ten seconds; `None` right after the start.
     pub current: Option<TrafficPoint>,
@@ -96,6 +101,9 @@ pub struct DeploymentRow {
     /// Of its model, such as `deepseek_v3` or `bert`.
     pub architecture: Option<String>,
     pub ready: u32,
+    /// Replicas with old settings that serve in place of missing ones. They are not part of `ready`.
+    #[serde(default)]
+    pub serving_outdated: u32,
     pub wanted: u32,
     pub queued: u64,
     /// Time to the first token in the last minute.

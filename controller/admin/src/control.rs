@@ -43,6 +43,7 @@ pub mod oidc;
 mod options;
 pub mod overview;
 mod policy;
+mod project_restore;
 mod proposals;
 mod providers;
 mod pulls;
@@ -52,12 +53,15 @@ pub mod revocations;
 pub mod roles;
 mod routes;
 pub mod separation;
+mod site_standing;
 pub mod sites;
 mod sizing;
 pub mod socket;
 pub mod storage;
+mod survival;
 mod tenants;
 mod traffic;
+mod usable_hardware;
 mod usage;
 mod users;
 
@@ -174,11 +178,14 @@ pub struct ControlApi {
     latest_download: download::LatestModelDownloadWatch,
     /// Allows one backup at a time, because each reads everything on the disk.
     backup_slot: Arc<Semaphore>,
+    /// Allows one restore of deleted items at a time, because each holds them on the disk.
+    project_restore_slot: Semaphore,
     sent_backups: std::sync::Mutex<backup::RecentSentBackups>,
     /// Number of refused callers.
     refused_callers: AtomicU64,
     recent_reads: call_audit::AuditedReadDeduplicator,
     calendar: ZonedDayCache,
+    survival: survival::SurvivalMemory,
 }
 
 type ControlApiState = axum::extract::State<Arc<ControlApi>>;
@@ -191,10 +198,12 @@ impl ControlApi {
             import_progress: Default::default(),
             latest_download: Default::default(),
             backup_slot: Arc::new(Semaphore::new(1)),
+            project_restore_slot: Semaphore::new(1),
             sent_backups: Default::default(),
             refused_callers: AtomicU64::new(0),
             recent_reads: Default::default(),
             calendar: ZonedDayCache::default(),
+            survival: Default::default(),
         });
         let weak_control = Arc::downgrade(&control);
         control
@@ -203,6 +212,7 @@ impl ControlApi {
             .set_query_handler(Box::new(move |query| {
                 sites::handle_partner_query(&weak_control, query)
             }));
+        control.answer_survival_questions();
         control
     }
 

@@ -6,7 +6,7 @@ mod deployments;
 use izar_consensus::raft::LeadershipStatus;
 
 pub use agents::{agent, agent_summary};
-pub use deployments::{deployment, draft_name, model, replica};
+pub use deployments::{deployment, draft_name, has_four_bit_format, model, replica, rounding};
 
 /// A node's role in its Raft group.
 pub fn raft_role(leadership: &LeadershipStatus) -> &'static str {

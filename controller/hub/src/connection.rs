@@ -154,21 +154,8 @@ impl HubClient {
                 "the hub redirects to {}, which is not encrypted; try another mirror",
                 origin(&url)
             );
-            let mut request = Request::get(url.as_str()).header("accept-encoding", "identity");
-            if let Some(Range { start, end }) = &range {
-                request = request.header("range", format!("bytes={start}-{}", end - 1));
-            }
-            if let Some(token) = &self.token
-                && url.origin() == self.endpoint.origin()
-            {
-                request = request.header("authorization", format!("Bearer {token}"));
-                if self.hub == HubProtocol::ModelScope {
-                    request = request.header("cookie", format!("m_session_id={token}"));
-                }
-            }
-            let response = request
-                .body(RequestBody::default())
-                .map_err(|error| anyhow!("http: {error}"))
+            let response = self
+                .build_request(&url, range.as_ref())
                 .and_then(|request| {
                     blocking::send(&self.client, request, CallTimeout::Stall(STALL_TIMEOUT))
                 })
@@ -187,6 +174,29 @@ impl HubClient {
             "{} redirects more than {MAX_REDIRECTS} times; try another mirror",
             origin(&url)
         )
+    }
+
+    fn build_request(
+        &self,
+        url: &Url,
+        range: Option<&Range<u64>>,
+    ) -> anyhow::Result<Request<RequestBody>> {
+        let mut request = Request::get(url.as_str()).header("accept-encoding", "identity");
+        if let Some(Range { start, end }) = range {
+            request = request.header("range", format!("bytes={start}-{}", end - 1));
+        }
+        if let Some(token) = &self.token
+            && url.origin() == self.endpoint.origin()
+        {
+            // As text, a header value must be ASCII.
+            request = request.header("authorization", format!("Bearer {token}").into_bytes());
+            if self.hub == HubProtocol::ModelScope {
+                request = request.header("cookie", format!("m_session_id={token}").into_bytes());
+            }
+        }
+        request
+            .body(RequestBody::default())
+            .map_err(|error| anyhow!("http: {error}"))
     }
 
     fn connection_error(&self, url: &Url, error: &anyhow::Error) -> anyhow::Error {
@@ -280,9 +290,22 @@ mod tests {
         let settings = HubSettings {
             endpoint: "http://mirror.example".into(),
             token: Some("secret".into()),
-            ..HubSettings::from_environment(HubProtocol::HuggingFace)
+            ..HubSettings::from_environment(HubProtocol::HuggingFace.into())
         };
         let error = HubClient::new(&settings).err().unwrap().to_string();
         assert!(error.contains("unencrypted"), "{error}");
+    }
+
+    #[test]
+    fn a_token_need_not_be_ascii() {
+        let client = HubClient {
+            client: HttpClient::unpooled(ClientConnector::new(ConnectionRoute::Direct, None)),
+            endpoint: Url::parse("http://127.0.0.1").unwrap(),
+            hub: HubProtocol::ModelScope,
+            token: Some("令牌".to_owned()),
+        };
+        let request = client.build_request(&client.endpoint, None).unwrap();
+        assert_eq!(request.headers()["authorization"], "Bearer 令牌");
+        assert_eq!(request.headers()["cookie"], "m_session_id=令牌");
     }
 }

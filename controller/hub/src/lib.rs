@@ -8,6 +8,7 @@
 //! the crates of `common`.
 #![forbid(unsafe_code)]
 
+mod address;
 pub mod checksums;
 mod connection;
 mod download;
@@ -20,11 +21,13 @@ mod retry;
 mod select;
 mod settings;
 
+pub use address::is_address;
 pub use checksums::File;
 pub use download::{DownloadDestination, MAX_PIECE_BYTES};
 pub use folder::DownloadFolder;
 pub use local::resolve_local_path;
 pub use names::{HubModelRef, ModelFilePath};
 pub use plan::{DownloadPlan, ModelPullOptions};
+pub use retry::is_unreachable;
 pub use select::{MAX_MODEL_FILES, find_gguf, is_configuration, is_for_external_engines};
-pub use settings::{HubProtocol, HubSettings};
+pub use settings::{HubProtocol, HubSettings, HubSite};

@@ -10,9 +10,8 @@ use crate::HubModelRef;
 /// that lead there.
 pub fn resolve_local_path(path: &Path) -> anyhow::Result<PathBuf> {
     let context = || format!("find {}", path.display());
-    if !path.exists()
-        && let Some(model) = HubModelRef::parse_unless_file(&path.to_string_lossy())
-    {
+    let model = path.to_string_lossy();
+    if !path.exists() && HubModelRef::parse_unless_file(&model).is_ok() {
         bail!(
             "there is no file or folder {model}; if it is on a hub, run `izar models pull {model}`"
         );

@@ -5,18 +5,32 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::ensure;
+use izar_common::blob;
+use izar_common::id::DeploymentId;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::address::{HubAddress, is_address};
+use crate::settings::{HubProtocol, HubSite};
 
 /// The longest path in a repository. With a suffix, it still fits the 255 bytes of a file name.
 const MAX_REPOSITORY_PATH_BYTES: usize = 240;
 
-/// `OWNER/NAME`, and after a colon a GGUF file or its quantization.
+/// The longest name of a deployment, which leaves room for the numbers of its workers.
+const MAX_CLUSTER_NAME_BYTES: usize = 96;
+
+const EXPECTED_NAME_MESSAGE: &str =
+    "expected OWNER/NAME, such as Qwen/Qwen3-8B or Qwen/Qwen3-8B-GGUF:Q8_0";
+
+/// A model on a hub: `OWNER/NAME`, after `@` a revision, and after a colon a GGUF file or its quantization. It is also
+/// parsed from the address of the model's page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubModelRef {
     pub(crate) owner: String,
     pub(crate) name: String,
     pub(crate) gguf_choice: Option<ModelFilePath>,
+    site: Option<HubSite>,
+    revision: Option<String>,
 }
 
 /// A relative path that cannot leave its folder.
@@ -27,16 +41,98 @@ pub struct ModelFilePath(String);
 
 impl HubModelRef {
     /// Parses an argument that could also be a path. A mistyped file name should not be sent to a hub.
-    pub fn parse_unless_file(text: &str) -> Option<Self> {
-        let is_file = |name: &str| name.ends_with(".gguf") || name.ends_with(".json");
-        text.parse::<Self>()
-            .ok()
-            .filter(|reference| !is_file(&reference.name))
+    pub fn parse_unless_file(text: &str) -> anyhow::Result<Self> {
+        let reference: Self = text.parse()?;
+        let is_file = reference.name.ends_with(".gguf") || reference.name.ends_with(".json");
+        ensure!(!is_file || is_address(text), EXPECTED_NAME_MESSAGE);
+        Ok(reference)
+    }
+
+    /// Chooses the hub, unless an address has done so.
+    pub fn or_hub(mut self, hub: HubProtocol) -> Self {
+        self.site = self.site.or(Some(hub.into()));
+        self
+    }
+
+    /// Chooses a branch, tag or commit. Fails if the reference has another.
+    pub fn with_revision(mut self, revision: Option<&str>) -> anyhow::Result<Self> {
+        let Some(revision) = revision else {
+            return Ok(self);
+        };
+        ensure!(
+            !revision.contains(':') && ModelFilePath::try_from(revision.to_owned()).is_ok(),
+            "{revision:?} is not a branch, tag or commit"
+        );
+        let chosen = self.revision.get_or_insert_with(|| revision.to_owned());
+        ensure!(
+            chosen.as_str() == revision,
+            "the model is named with the revision {chosen}, but {revision} is asked for; leave out one"
+        );
+        Ok(self)
     }
 
     /// The repository's name, without its owner.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    pub fn site(&self) -> HubSite {
+        self.site.unwrap_or(HubSite::HuggingFace)
+    }
+
+    /// Whether it chooses neither a GGUF file nor a revision other than the hub's default.
+    pub fn is_whole_repository(&self) -> bool {
+        self.gguf_choice.is_none() && self.chosen_revision().is_none()
+    }
+
+    /// The name under which a deployment pulls the model: `OWNER/NAME[/REVISION][/CHOICE]`. A cluster does not record
+    /// where a model came from, so the name has to tell it from those of other owners, revisions and files.
+    pub fn cluster_name(&self) -> String {
+        let mut parts = vec![self.owner.as_str(), self.name.as_str()];
+        parts.extend(self.chosen_revision());
+        parts.extend(self.gguf_choice.as_ref().map(ModelFilePath::as_str));
+        let readable = parts.join("/");
+        if readable.len() <= MAX_CLUSTER_NAME_BYTES && DeploymentId::new(&readable).is_ok() {
+            return readable;
+        }
+        let words = self.name.split(|c: char| !c.is_ascii_alphanumeric());
+        let stem: String = words
+            .filter(|word| !word.is_empty())
+            .flat_map(|word| [word, "-"])
+            .collect();
+        let digits = blob::hash(readable.as_bytes()).to_string();
+        format!("{stem:.80}{digits:.12}")
+    }
+
+    /// The branch, tag or commit to ask the hub for.
+    pub(crate) fn revision(&self) -> &str {
+        let default = self.site().protocol().default_revision();
+        self.revision.as_deref().unwrap_or(default)
+    }
+
+    /// The revision, unless it is the hub's default.
+    fn chosen_revision(&self) -> Option<&str> {
+        let default = self.site().protocol().default_revision();
+        self.revision
+            .as_deref()
+            .filter(|revision| *revision != default)
+    }
+
+    fn new(owner: &str, name: &str, choice: Option<String>) -> anyhow::Result<Self> {
+        let is_word = |word: &str| {
+            word.starts_with(|c| c != '.')
+                && word
+                    .chars()
+                    .all(|c| c.is_alphanumeric() || "._-".contains(c))
+        };
+        ensure!(is_word(owner) && is_word(name), EXPECTED_NAME_MESSAGE);
+        Ok(Self {
+            owner: owner.to_owned(),
+            name: name.to_owned(),
+            gguf_choice: choice.map(ModelFilePath::try_from).transpose()?,
+            site: None,
+            revision: None,
+        })
     }
 }
 
@@ -44,32 +140,32 @@ impl FromStr for HubModelRef {
     type Err = anyhow::Error;
 
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        let (repository, choice) = match text.split_once(':') {
-            Some((repository, choice)) => (repository, Some(choice.to_owned())),
-            None => (text, None),
-        };
+        if is_address(text) {
+            let address = HubAddress::parse(text)?;
+            let mut reference = Self::new(&address.owner, &address.name, address.gguf_choice)?;
+            reference.site = Some(address.site);
+            return reference.with_revision(address.revision.as_deref());
+        }
+        let (text, choice) = split_suffix(text, ':');
+        let (repository, revision) = split_suffix(text, '@');
         let (owner, name) = repository.split_once('/').unwrap_or_default();
-        let is_word = |word: &str| {
-            word.starts_with(|c| c != '.')
-                && word
-                    .chars()
-                    .all(|c| c.is_alphanumeric() || "._-".contains(c))
-        };
-        ensure!(
-            is_word(owner) && is_word(name),
-            "expected OWNER/NAME, such as Qwen/Qwen3-8B or Qwen/Qwen3-8B-GGUF:Q8_0"
-        );
-        Ok(Self {
-            owner: owner.to_owned(),
-            name: name.to_owned(),
-            gguf_choice: choice.map(ModelFilePath::try_from).transpose()?,
-        })
+        Self::new(owner, name, choice.map(str::to_owned))?.with_revision(revision)
+    }
+}
+
+fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
+    match text.split_once(separator) {
+        Some((front, suffix)) => (front, Some(suffix)),
+        None => (text, None),
     }
 }
 
 impl fmt::Display for HubModelRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.owner, self.name)?;
+        if let Some(revision) = self.chosen_revision() {
+            write!(f, "@{revision}")?;
+        }
         self.gguf_choice
             .iter()
             .try_for_each(|choice| write!(f, ":{choice}"))
@@ -118,49 +214,4 @@ impl fmt::Display for ModelFilePath {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::path::Component;
-
-    use rand::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn paths_and_addresses_are_not_references() {
-        for text in [
-            "qwen",
-            "/m",
-            "./m",
-            "a/b/c",
-            "a/b:",
-            "a/b?c",
-            "https://h/a/b",
-        ] {
-            assert!(text.parse::<HubModelRef>().is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn no_accepted_name_leaves_its_folder() {
-        let pieces = ["a", "模", "/", "/", ".", "..", ":", "\\", "\n", "%2e"];
-        let mut rng = StdRng::seed_from_u64(1);
-        let mut references = 0;
-        for _ in 0..20_000 {
-            let count = rng.random_range(0..8);
-            let text: String = (0..count)
-                .map(|_| *pieces.choose(&mut rng).unwrap())
-                .collect();
-            let mut parts = Path::new(&text).components();
-            let stays = parts.all(|part| matches!(part, Component::Normal(_)));
-            assert!(
-                stays || ModelFilePath::try_from(text.clone()).is_err(),
-                "{text}"
-            );
-            if let Ok(reference) = text.parse::<HubModelRef>() {
-                assert!(stays && reference.to_string() == text, "{text}");
-                references += 1;
-            }
-        }
-        assert!(references > 20, "{references}");
-    }
-}
+mod tests;

@@ -51,7 +51,7 @@ impl HubRepository {
             hub_client: HubClient::new(settings)?,
             retry_timeout: settings.retry_timeout,
             reference: reference.clone(),
-            revision: settings.revision.clone(),
+            revision: reference.revision().to_owned(),
             entries: BTreeMap::new(),
         };
         match settings.hub {

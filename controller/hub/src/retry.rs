@@ -50,6 +50,11 @@ pub fn retry<T>(mut step: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T
     step()
 }
 
+/// Whether a step has failed because the hub, or the way to it, did not work.
+pub fn is_unreachable(error: &anyhow::Error) -> bool {
+    error.is::<TransientError>()
+}
+
 /// The wait that these two headers ask for. Hugging Face writes `RateLimit: "api";r=0;t=55`, in whole seconds.
 pub fn parse_retry_after(retry_after: &str, rate_limit: &str) -> Duration {
     let parameters = rate_limit.split([';', ',']);

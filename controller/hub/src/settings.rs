@@ -21,12 +21,18 @@ pub enum HubProtocol {
     ModelScope,
 }
 
+/// A hub's public site. ModelScope's two sites have the same protocol, but not the same repositories.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HubSite {
+    HuggingFace,
+    ModelScope,
+    ModelScopeInternational,
+}
+
 /// How to reach a hub. It is not `Debug`, because it contains secrets.
 pub struct HubSettings {
     pub hub: HubProtocol,
     pub endpoint: String,
-    /// A branch, tag or commit.
-    pub revision: String,
     pub token: Option<String>,
     /// Without it, the environment variables HTTPS_PROXY and NO_PROXY apply.
     pub proxy: Option<String>,
@@ -37,6 +43,13 @@ pub struct HubSettings {
 }
 
 impl HubProtocol {
+    pub(crate) fn default_revision(self) -> &'static str {
+        match self {
+            Self::HuggingFace => "main",
+            Self::ModelScope => "master",
+        }
+    }
+
     pub(crate) fn endpoint_variable(self) -> &'static str {
         match self {
             Self::HuggingFace => "HF_ENDPOINT",
@@ -64,13 +77,33 @@ impl FromStr for HubProtocol {
     }
 }
 
+impl HubSite {
+    pub fn protocol(self) -> HubProtocol {
+        match self {
+            Self::HuggingFace => HubProtocol::HuggingFace,
+            Self::ModelScope | Self::ModelScopeInternational => HubProtocol::ModelScope,
+        }
+    }
+}
+
+impl From<HubProtocol> for HubSite {
+    fn from(hub: HubProtocol) -> Self {
+        match hub {
+            HubProtocol::HuggingFace => Self::HuggingFace,
+            HubProtocol::ModelScope => Self::ModelScope,
+        }
+    }
+}
+
 impl HubSettings {
     /// The defaults of a hub, and what the environment says.
-    pub fn from_environment(hub: HubProtocol) -> Self {
+    pub fn from_environment(site: HubSite) -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-        let (endpoint, revision) = match hub {
-            HubProtocol::HuggingFace => ("https://huggingface.co", "main"),
-            HubProtocol::ModelScope => ("https://modelscope.cn", "master"),
+        let hub = site.protocol();
+        let endpoint = match site {
+            HubSite::HuggingFace => "https://huggingface.co",
+            HubSite::ModelScope => "https://modelscope.cn",
+            HubSite::ModelScopeInternational => "https://www.modelscope.ai",
         };
         // These add to the system's CAs, because operators also set them to their cluster's CA.
         let named = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"].map(variable);
@@ -82,7 +115,6 @@ impl HubSettings {
         Self {
             hub,
             endpoint: variable(hub.endpoint_variable()).unwrap_or_else(|| endpoint.to_owned()),
-            revision: revision.to_owned(),
             token: variable(hub.token_variable()),
             proxy: None,
             retry_timeout: DEFAULT_RETRY_TIMEOUT,

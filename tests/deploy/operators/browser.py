@@ -4,8 +4,12 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections import Counter
+from unittest import mock
 
+import hubs
+import scripted
 from cluster import ROOT
 from playwright.sync_api import expect, sync_playwright
 from user import User
@@ -15,6 +19,10 @@ expect.set_options(timeout=30_000)
 
 # Calls that are no acts, whatever their method.
 QUESTIONS = ("", "/v1/download/plan", "/v1/deployment-plan", "/v1/filter-test", "/v1/guard-test")
+
+SCRIPT = [scripted.Reply(["35 mg"], ["The dose is ", "**35 mg** [1]."]), scripted.Reply(["Hello"], ["Good morning."])]
+# The hub also has its model under this name of the console's catalogue.
+OFFERED = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 
 
 class Browser(Watched):
@@ -42,7 +50,7 @@ class Browser(Watched):
         page.goto(f"{self.endpoints[at]}/console")
         if key:
             self.sign_in(page, key)
-            expect(page.locator("nav")).to_be_visible()
+            expect(page.locator("main")).to_be_visible()
         return page
 
     def sign_in(self, page, key):
@@ -50,8 +58,7 @@ class Browser(Watched):
         page.keyboard.press("Enter")
 
     def visit(self, page, name):
-        page.locator(f"nav a[href='#{name}']").click()
-        expect(page.locator("[aria-current]")).to_have_attribute("href", f"#{name}")
+        User(page).enter(name)
 
     def photograph(self, page, name):
         if "SCREENSHOTS" in os.environ:
@@ -92,10 +99,33 @@ class Single(Browser):
         headers = {"Authorization": f"Bearer {(key or self.ready)['key']}"}
         return self.http.request(method, f"{self.endpoints[0]}/admin/v1/{path}", json=body, headers=headers)
 
-    def run_snippet(self, user):
-        """Runs the command that the page shows, with the SSL_CERT_FILE that it asks for."""
-        path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"
-        line = ["sh", "-c", user.page.inner_text("#snippet pre")]
-        done = subprocess.run(line, env={"PATH": path, "SSL_CERT_FILE": self.ready["ca"]}, capture_output=True, text=True)
+    def run_snippet(self, user, language="curl", **variables):
+        """Runs the code that the page shows, in a folder with the CA's certificate that the page offers."""
+        user.press(language)
+        folder = self.enterContext(tempfile.TemporaryDirectory())
+        with user.page.expect_download() as download:
+            user.activate(user.front.locator("a[download]"))
+        download.value.save_as(f"{folder}/{download.value.suggested_filename}")
+        line = ["sh" if language == "curl" else sys.executable, "-c", user.front.locator("#snippet pre").inner_text()]
+        done = subprocess.run(line, cwd=folder, env={"PATH": os.environ["PATH"], **variables}, capture_output=True, text=True)
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout
+
+
+class HubApi(hubs.Api):
+    def do_GET(self):
+        self.path = self.path.replace(OFFERED, hubs.MODEL)
+        super().do_GET()
+
+
+class WithHub(Single):
+    """Its controller downloads from a mock hub, whose model follows a script."""
+
+    @classmethod
+    def start(cls):
+        scripted.write(cls.folder / "model", SCRIPT)
+        files = {file.name: file.read_bytes() for file in (cls.folder / "model").iterdir()}
+        cls.hub = cls.enterClassContext(hubs.Hub(files))
+        cls.hub.url = cls.hub.listen(HubApi, None)
+        with mock.patch.dict(os.environ, cls.hub.environment(), clear=True):
+            super().start()

@@ -16,7 +16,7 @@ SOURCES = {
     "controller/scheduler/src": "fleet gpu_inventory planner/feasibility planner/fit sizing/advice sizing/report "
     "stragglers",
     "controller/state/src": "deployments/routes reports",
-    "common": "src/engines src/wire/external http/src/error",
+    "common": "src/engines src/health/gpu_settings src/wire/external http/src/error",
     "agent/src": "gpu/fault_rules gpu/health_tracker worker/files worker/graphs worker/process worker/replica",
 }
 # Files that only the command line reaches, or whose strings are no messages.

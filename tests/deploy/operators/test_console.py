@@ -51,6 +51,7 @@ class Tasks(Browser):
         until(lambda: self.izar(f"audit search --key {key['id']} --status 404")["records"])
         page = self.open(self.change("keys create --roles audit")["key"])
         self.visit(page, "audit")
+        page.get_by_text("More filters").click()
         page.get_by_label("Key id").fill(key["id"])
         page.get_by_label("Status").fill("4xx")
         page.get_by_label("From").fill("2020-01-01T00:00")

@@ -13,7 +13,7 @@ COMMON += "projects keys usage guards providers own chat documents".split()
 PAGES = {"system": [], "security": ["words", "users"], "audit": ["audit", "users"]}
 BUTTONS = {
     "system": {
-        "models": {"Pull from a hub", "Catalogue", "Import", "Scale", "Edit", "Remove", "Deploy", "Log"},
+        "models": {"Deploy a model", "Import", "Scale", "Edit"},
         "agents": {"Cordon", "Drain"},
     },
     "security": {
@@ -49,11 +49,13 @@ class Roles(Single):
                 user.press("Allow changes", user.page.locator("header"))
             for name in ("models", "agents", "projects", "keys"):
                 user.visit(name)
-                shown = set(user.front.locator("button").all_inner_texts()) - {"Does it fit?"}
+                shown = set(user.front.locator("button").all_inner_texts())
                 self.assertEqual(shown, BUTTONS[role].get(name, set()), (role, name))
             for name in ("chat", "documents"):
                 user.visit(name)
                 expect(user.front).to_contain_text("This page needs a project's key")
+                # Access to data takes the security role and the audit role together.
+                expect(user.button("Create a key and continue")).to_have_count(0)
             user.fill({"API key": self.ready["key"]})
             user.press("Use this key")
             expect(user.button("New knowledge base")).to_be_visible()
@@ -120,6 +122,7 @@ class Access(Single):
         expect(user.row(leaked["id"])).to_contain_text("revoked")
 
         user.visit("audit")
+        user.unfold("More filters")
         user.fill({"Administrator": leaked["id"]})
         user.press("Search")
         expect(user.row("key_revoked")).to_have_count(0)
@@ -157,7 +160,7 @@ class Access(Single):
         user.press("Close")
         user.press("Rotate", user.row("signer"))
         user.submit("Rotate")
-        self.assertIn("context_id", self.run_snippet(user))
+        self.assertIn("context_id", self.run_snippet(user, "Python"))
         user.press("Close")
         user.press("Retire old secret")
         user.submit("Retire old secret")
@@ -231,6 +234,7 @@ class Access(Single):
     def test_the_audit_trail_is_paged_and_exported(self):
         user = self.user(self.ready, timezone_id="Asia/Kolkata")
         user.visit("audit")
+        user.unfold("More filters")
         user.fill({"Event": "administered", "Site": "local", "Records per page": "2"})
         user.press("Search")
         user.press("Older records")

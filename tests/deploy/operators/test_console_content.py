@@ -50,7 +50,7 @@ FORMULAS = """async (texts) => {
 }"""
 # The buttons that open a dialog, by page.
 DIALOGS = {
-    "models": ["Pull from a hub", "Catalogue", "Import", "Deploy", "Scale", "Log"],
+    "models": ["Deploy a model", "Import", "Scale"],
     "projects": ["New project", "New tenant"],
     "keys": ["New key", "New administrator key", "A key has leaked", "Revoke"],
     "documents": ["New knowledge base"],

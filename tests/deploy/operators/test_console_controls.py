@@ -113,7 +113,7 @@ class English(Single):
 
     def test_bounds_move_both_ways_and_a_change_shows_its_reason(self):
         def scale(least, most, **outcome):
-            user.press("Scale", user.row("elastic", "Deployments"))
+            user.press("Scale")
             user.front.get_by_text(user.t("More settings")).click()
             values = {"Replicas": least, "Under load, up to": most, "Add after waiting for (s)": "1"}
             user.submit("Scale", values, **outcome)
@@ -121,7 +121,8 @@ class English(Single):
         self.izar("models import --echo --name slow --next-ms 10")
         self.serve("slow", "elastic", "--max-batch 1")
         user = self.changer("models", locale=self.LOCALE)
-        row = user.row("elastic", "Scaling with the load")
+        user.follow("elastic")
+        row = user.row("", "Scaling with the load")
         scale("2", "1", refusal=user.t("The maximum is below the number of replicas."))
         self.assert_sound(user, "bounds")
         user.press("Cancel")
@@ -210,6 +211,7 @@ class English(Single):
         self.assertEqual(len(exported(f"{NAME} ")), 1)
 
         user.visit("audit")
+        user.unfold("More filters")
         user.fill({"End user": NAME})
         self.assertCountEqual([row["request"] for row in user.sheet("Export matches (CSV)")], turns)
         user.fill({"End user": f"{NAME} "})

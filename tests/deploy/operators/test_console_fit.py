@@ -8,15 +8,16 @@ class Fit(Single):
     def test_the_verdict_follows_the_whole_form(self) -> None:
         self.izar(f"models import {ROOT}/tests/golden/llama --name golden")
         user = self.changer("models")
+        user.tab("Library")
         user.press("Deploy", user.row("golden", "Library"))
         user.front.get_by_text("More settings").click()
         verdict = user.front.locator(".verdict")
         for field, wrong, right, reason in (
             ("Device", "cuda", "cpu", "without a place"),
-            ("Cache (MiB)", "9000000", "", "free memory"),
+            ("KV cache (MiB)", "9000000", "", "free memory"),
             ("Replicas", "1000", "1", "without a place"),
             ("Only on agents with these labels", "rack=r9", "", "has no label"),
-            ("Draft", "mtp", "golden", "no draft layers"),
+            ("Speculative decoding", "mtp", "golden", "no draft layers"),
         ):
             expect(verdict).to_contain_text("Every replica has a place.")
             user.fill({field: wrong})

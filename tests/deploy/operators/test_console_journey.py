@@ -1,27 +1,12 @@
 """From an empty cluster to a revoked key, in the console alone: in Chinese, and in English without a mouse."""
 
 import json
-import os
 import re
-from unittest import mock
 
 import engines
 import hubs
-import scripted
-from browser import Single, expect
+from browser import WithHub, expect
 from cluster import ROOT, until
-
-SCRIPT = [scripted.Reply(["35 mg"], ["The dose is ", "**35 mg** [1]."]), scripted.Reply(["Hello"], ["Good morning."])]
-
-
-class WithHub(Single):
-    @classmethod
-    def start(cls):
-        scripted.write(cls.folder / "model", SCRIPT)
-        files = {file.name: file.read_bytes() for file in (cls.folder / "model").iterdir()}
-        cls.hub = cls.enterClassContext(hubs.Hub(files))
-        with mock.patch.dict(os.environ, cls.hub.environment(), clear=True):
-            super().start()
 
 
 class English(WithHub):
@@ -49,19 +34,22 @@ class English(WithHub):
         user.visit("models")
         expect(user.front.locator("tbody tr")).to_have_count(0)
         user.press("Allow changes")
-        user.press("Pull from a hub")
+        user.press("Deploy a model")
         user.submit("Check", {"Model": hubs.MODEL})
-        expect(user.row("int8")).to_contain_text(user.t("fits"))
+        expect(user.front.locator(".verdict")).to_contain_text(user.t("fits"))
         self.assertEqual(self.hub.offsets(), [])
-        user.submit("Pull")
+        user.submit("Download only")
+        user.follow("Open the library")
         user.press("Deploy", user.row("Tiny", "Library"))
         user.submit("Deploy", {"Context": "8192"})
 
         # The test model makes the knowledge base's vectors.
+        user.visit("models")
         user.press("Import")
         user.submit("Import", {"Source": "Test model without weights", "Name": "vectors"})
         user.press("Deploy", user.row("vectors", "Library"))
         user.submit("Deploy")
+        user.visit("models")
         for name in ("Tiny", "vectors"):
             expect(user.row(name, "Deployments")).to_contain_text("1 / 1")
 
@@ -100,6 +88,7 @@ class English(WithHub):
     def account_for(self, user, key):
         request = user.page.locator(".answer a").get_attribute("href").split("/")[1]
         user.visit("audit")
+        user.unfold("More filters")
         user.fill({"Event": "turn_opened", "Key id": key, "Request id": request})
         user.press("Search")
         expect(user.front.locator("tbody tr")).to_have_count(1)
@@ -120,15 +109,16 @@ class Chinese(English):
 class Models(WithHub):
     def test_a_pull_shows_progress_and_failures_and_can_be_stopped_and_resumed(self):
         def pull():
-            user.press("Pull from a hub")
-            user.submit("Check", {"Model": hubs.MODEL, "Hub": "ModelScope", "Name": "resumed"})
-            user.submit("Pull")
+            user.press("Deploy a model")
+            user.submit("Check", {"Model": hubs.MODEL, "Hub": "ModelScope"})
+            user.submit("Download only", {"Name": "resumed"})
+            user.press("Close")
 
         user = self.changer("models")
-        user.press("Pull from a hub")
+        user.press("Deploy a model")
         user.submit("Check", {"Model": "Tiny"}, refusal="expected OWNER/NAME")
         user.submit("Check", {"Model": "acme/Other"}, refusal="acme/Other")
-        user.press("Cancel")
+        user.press("Close")
         self.hub.damaged = {"model.safetensors": bytes(len(self.hub.files["model.safetensors"]))}
         pull()
         expect(user.row(hubs.MODEL)).to_contain_text(re.compile("failed.*model.safetensors"))
@@ -142,7 +132,8 @@ class Models(WithHub):
         expect(user.row(hubs.MODEL)).to_contain_text("cancelled")
         self.hub.cut, self.hub.stalls = None, False
         pull()
-        expect(user.row("resumed", "Library")).to_be_visible()
+        expect(user.page.locator(".notice")).to_contain_text("resumed is in the library.")
+        expect(user.button("Deploy", user.row("downloaded, not deployed", "Latest download"))).to_be_visible()
         self.assertGreater(self.hub.offsets()[-1], 0)
         self.assert_recorded(self.ready, 4)
 
@@ -158,23 +149,27 @@ class Models(WithHub):
         user.press("Deploy", user.row("golden", "Library"))
         user.submit("Deploy", {"Name": "echo"}, refusal="exists already")
         user.submit("Deploy", {"Name": "acme/llama", "Precision": "f32"})
-        deployment = user.row("acme/llama", "Deployments")
-        expect(deployment).to_contain_text("1 / 1")
+        expect(user.page.locator(".title h2")).to_have_text("acme/llama")
+        expect(user.page.locator(".summary")).to_contain_text("1 / 1")
         user.press("Log", user.row("acme/llama", "Workers"))
         [log] = self.admin("GET", "deployments/acme%2Fllama/logs").json()["workers"]
         expect(user.front.locator("pre")).to_contain_text(log["lines"][0])
         user.press("Close")
 
-        user.press("Scale", deployment)
+        user.press("Scale")
         user.submit("Scale", {"Replicas": "0"})
-        user.press("Edit", deployment)
+        user.press("Edit")
         user.submit("Save", {"Context": "64"})
         self.assertEqual(settings(), [0, "f32", 64])
         expect(user.row("acme/llama", "Workers")).to_have_count(0)
-        for row in (deployment, user.row("golden", "Library")):
-            user.press("Remove", row)
-            user.submit("Remove")
-            expect(row).to_have_count(0)
+        user.press("Remove")
+        user.submit("Remove")
+        expect(user.row("echo", "Deployments")).to_be_visible()
+        expect(user.row("acme/llama", "Deployments")).to_have_count(0)
+        user.tab("Library")
+        user.press("Remove", user.row("golden", "Library"))
+        user.submit("Remove")
+        expect(user.row("golden", "Library")).to_have_count(0)
         self.assert_recorded(self.ready, 6)
 
     def test_a_button_never_becomes_that_of_another_row(self):
@@ -185,17 +180,15 @@ class Models(WithHub):
         expect(user.row("", "Deployments")).to_contain_text("ahead")
         self.assertNotIn("ahead", button.evaluate("(one) => one.closest('tr').textContent"))
 
-    def test_the_catalogue_agrees_with_the_planner_and_leads_to_a_pull(self):
+    def test_the_catalogue_agrees_with_the_planner(self):
         user = self.changer("models")
-        user.press("Catalogue")
-        expect(user.row("SmolLM2")).to_contain_text("fitsCPU, int8")
-        user.press("Pull", user.row("SmolLM2"))
-        expect(user.front.get_by_label("Model", exact=True)).to_have_value("HuggingFaceTB/SmolLM2-135M-Instruct")
+        user.press("Deploy a model")
+        expect(user.front.locator(".offer", has_text="SmolLM2-135M")).to_contain_text("fitsCPU, int8")
 
         estimates = user.page.evaluate("""async () => {
             const {CATALOGUE, estimate} = await import("/console/catalogue.js");
             return CATALOGUE.filter(({id}) => id.includes("DeepSeek-")).map((offer) => [
-                offer.id.split("DeepSeek-")[1],
+                offer.id.split("DeepSeek-")[1].replace(/-[0-9]{4}$/, ""),
                 [1, 2, 4, 8].map((gpus) => estimate(offer, [{gpus, memory_bytes: 80 * 2 ** 30}])?.quant ?? "–"),
             ]);
         }""")

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 from unittest import mock
+from urllib.parse import unquote
 
 from browser import Single
 from cluster import ROOT
@@ -14,16 +15,16 @@ from playwright.sync_api import expect
 SEARCHES = [
     ("knowledge", "RAG", "检索增强生成"),
     ("gpu-setup", "tensor parallel", "张量并行"),
-    ("reliability", "high availability", "高可用"),
+    ("sites", "high availability", "高可用"),
     ("backup", "disaster recovery", "灾难恢复"),
     ("bare-metal", "air-gapped", "离线部署"),
     ("administrators", "SSO", "单点登录"),
-    ("scaling", "autoscaling", "自动扩缩容"),
+    ("routes", "autoscaling", "自动扩缩容"),
     ("capacity", "throughput", "吞吐量"),
     ("capacity", "TTFT", "首 token 时延"),
     ("filter", "PII", "个人信息"),
-    ("troubleshooting", "troubleshooting", "故障排查"),
-    ("master-key", "How do I rotate the master key?", "主密钥怎么更换？"),
+    ("operating", "troubleshooting", "故障排查"),
+    ("encryption", "How do I rotate the master key?", "主密钥怎么更换？"),
     ("reference/settings", "keep_firing_s", "keep_firing_s"),
 ]
 
@@ -88,9 +89,19 @@ class WithManual(Single):
         for address in page.locator("nav a").evaluate_all("links => links.map((link) => link.hash)"):
             self.visit(page, address[1:])
             url = page.locator("header a.manual").get_attribute("href")
-            self.assertIn('<html lang="zh-CN">', self.http.get(url).text, address)
+            text = self.http.get(url).text
+            self.assertIn('<html lang="zh-CN">', text, address)
+            self.assertNotIn('http-equiv="refresh"', text, address)
+            if anchor := unquote(url.partition("#")[2]):
+                self.assertIn(f'id="{anchor}"', text, address)
         self.visit(page, "guards")
-        expect(page.locator("main a.manual")).to_have_attribute("href", re.compile("/manual/zh-CN/guards.html$"))
+        expect(page.locator("main a.manual")).to_have_attribute("href", re.compile("/manual/zh-CN/filter.html#guards$"))
+
+    def test_an_old_address_leads_to_its_section(self):
+        page = self.open()
+        for folder in ("", "zh-CN/"):
+            page.goto(f"{self.endpoints[0]}/manual/{folder}reference/api.html")
+            expect(page).to_have_url(re.compile(f"/manual/{folder}requests.html#behaviour$"))
 
     def test_every_alert_has_its_row_in_the_runbook(self):
         rules = {rule["name"] for rule in self.admin("GET", "alerts/rules").json()}

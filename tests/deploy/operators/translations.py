@@ -2,11 +2,8 @@
 
 import json
 import re
-import shutil
 import subprocess
-import tempfile
 import unittest
-from pathlib import Path
 from typing import Any
 
 from messages import ROOT
@@ -45,9 +42,6 @@ class Translated(unittest.TestCase):
 
 
 def exported(file: str, name: str, inputs: list[Any] | None = None) -> Any:
-    with tempfile.TemporaryDirectory() as folder:
-        # Node 18 takes .js files for modules only if a package.json beside them says so.
-        shutil.copytree(ROOT / "controller/console", folder, dirs_exist_ok=True)
-        Path(folder, "package.json").write_text('{"type": "module"}')
-        node = ["node", "--input-type=module", "--eval", SCRIPT]
-        return json.loads(subprocess.check_output(node, input=json.dumps([file, name, inputs]).encode(), cwd=folder))
+    request = json.dumps([file, name, inputs]).encode()
+    answer = subprocess.check_output(["node", "--eval", SCRIPT], input=request, cwd=ROOT / "controller/console")
+    return json.loads(answer)

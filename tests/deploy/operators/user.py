@@ -22,6 +22,30 @@ MOUSE_ONLY = """() => [...document.querySelectorAll("body *")]
     .filter((one) => one.onclick || one.matches("a, button, input, select, textarea, summary"))
     .filter((one) => one.tabIndex < 0 || !one.matches("a[href], button, input, select, textarea, summary"))
     .map((one) => one.outerHTML)"""
+# Controls that are cut off, and pages, dialogs and tables that one must scroll sideways.
+CLIPPED = """() => {
+    const front = [...document.querySelectorAll("dialog[open]")].at(-1) ?? document.documentElement;
+    const isCutBy = (box, outer) => {
+        const [{overflowX, overflowY}, edge] = [getComputedStyle(outer), outer.getBoundingClientRect()];
+        return overflowX !== "visible" && (box.left < edge.left - 1 || box.right > edge.right + 1)
+            || overflowY === "hidden" && (box.top < edge.top - 1 || box.bottom > edge.bottom + 1);
+    };
+    const isClipped = (one) => {
+        const box = one.getBoundingClientRect();
+        if (box.left < -1 || box.right > document.documentElement.clientWidth + 1) return true;
+        if (one.matches("button, .button") && one.scrollWidth > one.clientWidth + 1) return true;
+        for (let outer = one.parentElement; outer !== front.parentElement; outer = outer.parentElement) {
+            if (isCutBy(box, outer)) return true;
+        }
+        return false;
+    };
+    const controls = [...front.querySelectorAll("a, button, input, select, textarea, summary")];
+    const frames = [front, ...front.querySelectorAll(".card > .scroll")];
+    return [
+        ...controls.filter((one) => one.checkVisibility() && isClipped(one)).map((one) => `clipped: ${one.outerHTML}`),
+        ...frames.filter((one) => one.scrollWidth > one.clientWidth + 1).map((one) => `too wide: ${one.innerText}`),
+    ];
+}"""
 
 
 @dataclass
@@ -45,8 +69,20 @@ class User:
         return (within or self.front).get_by_role("button", name=self.t(name), exact=True)
 
     def visit(self, name: str) -> None:
+        self.enter(name)
+        self.settle()
+
+    def enter(self, name: str) -> None:
+        """Like `visit`, but does not wait for the page's data."""
+        if not self.page.locator("nav").is_visible():
+            self.activate(self.page.locator("header .menu"), "Shift+Tab")
         self.activate(self.page.locator(f"nav a[href='#{name}']"), "Shift+Tab")
-        expect(self.page.locator("[aria-current]")).to_have_attribute("href", f"#{name}")
+        expect(self.page.locator("nav [aria-current]")).to_have_attribute("href", f"#{name}")
+
+    def tab(self, name: str) -> None:
+        link = self.page.locator(".tabs").get_by_role("link", name=self.t(name), exact=True)
+        self.activate(link)
+        expect(link).to_have_attribute("aria-current", "true")
         self.settle()
 
     def settle(self) -> None:
@@ -80,6 +116,9 @@ class User:
             else:
                 self.reach(control)
                 self.page.keyboard.type(value)
+
+    def unfold(self, summary: str) -> None:
+        self.activate(self.front.locator("summary", has_text=self.t(summary)))
 
     def submit(self, verb: str, values: dict[str, str] | None = None, refusal: str = "") -> None:
         """Completes the open dialog."""
@@ -123,7 +162,7 @@ class User:
         self.settle()
         if not self.page.evaluate("() => 'axe' in window"):
             self.page.context.new_cdp_session(self.page).send("Runtime.evaluate", {"expression": AXE.read_text()})
-        found: list[str] = self.page.evaluate(MOUSE_ONLY)
+        found: list[str] = self.page.evaluate(MOUSE_ONLY) + self.page.evaluate(CLIPPED)
         found += re.findall(r"undefined|\bnull|NaN|\[object|\{\d\}", self.page.inner_text("body"))
         for theme, rules in (("dark", {"runOnly": ["color-contrast", "link-in-text-block"]}), ("light", {})):
             self.page.evaluate("(theme) => document.documentElement.dataset.theme = theme", theme)

@@ -14,7 +14,7 @@ const CONTROLLER: &str = "config filter tables state admin-types disk history sc
 const AGENT: &str = "cpu kernels models engine external agent";
 
 /// The modules of `cli/src` that work on files or without a cluster, with the controller's own code.
-const OFFLINE: &str = "audit/export backup bench/audit bench/filter filters hub migrate models/plan models/pull restore";
+const OFFLINE: &str = "audit/export backup bench/audit bench/filter filters hub migrate models/plan models/pull project_restore restore";
 
 const ANY_DEPTH: u32 = u32::MAX;
 

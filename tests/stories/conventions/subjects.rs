@@ -54,6 +54,8 @@ const UPWARD_CALLS: &[(&str, &str)] = &[
     // An attachment is kept only if its background request or its exchange is stored.
     ("items", "background_request"),
     ("items", "chain_containing"),
+    // A leave and a lent share depend on what the other site has received, which only the outbox knows.
+    ("partner", "is_unacknowledged"),
     // A turn's conversation is checked between its key and its quota.
     ("turns", "check_context"),
 ];

@@ -411,7 +411,7 @@ async fn run_connection(
 impl LoadGeneratorShared {
     fn try_claim_request(&self) -> bool {
         self.remaining_requests
-            .fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1))
+            .try_update(Relaxed, Relaxed, |left| left.checked_sub(1))
             .is_ok()
     }
 }

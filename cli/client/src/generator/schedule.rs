@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The distribution of arrival times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -130,10 +130,26 @@ impl ModelComparisonSummary {
             self.differing,
             self.conclusion()
         );
-        if answered > 0 && self.models.iter().any(|side| side.cut == answered) {
+        let cut_misses = self
+            .questions
+            .iter()
+            .filter(|row| row.differs.is_some())
+            .flat_map(|row| &row.answers)
+            .filter(|answer| answer.cut && answer.met == Some(false))
+            .count();
+        if self.is_one_side_all_cut() {
             text += "All answers of a model were cut, so this may mislead; raise --max-tokens.\n";
+        } else if cut_misses > 0 {
+            text += &format!(
+                "Missed answers that were cut: {cut_misses}. This may mislead; raise --max-tokens.\n"
+            );
         }
         text
+    }
+
+    fn is_one_side_all_cut(&self) -> bool {
+        let answered = self.questions.len() - self.left_out;
+        answered > 0 && self.models.iter().any(|side| side.cut == answered)
     }
 
     fn conclusion(&self) -> String {
@@ -153,6 +169,9 @@ impl ModelComparisonSummary {
         );
         match &self.better {
             Some(name) => format!("{name} is better: {counts}."),
+            None if self.is_one_side_all_cut() => {
+                "Not judged: cut answers cannot show that the models are alike.".into()
+            }
             None if a.met_alone + b.met_alone == 0 => {
                 "No difference: both meet the same questions.".into()
             }
@@ -322,6 +341,32 @@ fn as_spreadsheet_text(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cut_answers_do_not_make_models_alike() {
+        let text = |cuts: [bool; 2]| {
+            let question = |_| ComparisonQuestion {
+                question: "Capital?".into(),
+                expected: vec!["Rome".into()],
+                system: None,
+            };
+            let answer = |cut| GradedAnswer {
+                met: Some(false),
+                cut,
+                ..GradedAnswer::default()
+            };
+            let answers = || Vec::from(cuts.map(answer));
+            let questions = Vec::from(cuts.map(question));
+            ModelComparisonSummary::new(["a", "b"], questions, [answers(), answers()]).to_text()
+        };
+        let all = text([true, true]);
+        assert!(
+            all.contains("Not judged") && !all.contains("No difference"),
+            "{all}"
+        );
+        assert!(text([true, false]).contains("Missed answers that were cut: 2."));
+        assert!(text([false, false]).ends_with("No difference: both meet the same questions.\n"));
+    }
 
     #[test]
     fn a_failed_request_counts_for_neither_model_and_answers_stay_text() {

@@ -3,14 +3,20 @@
 //! The files hold no data and need no key. The page gets everything from `/admin/v1` and `/v1`, with the key or
 //! the token in a header. There are no cookies, so other sites cannot make a browser act for its user.
 
-use axum::Router;
-use axum::http::{HeaderMap, HeaderValue, header};
-use axum::response::Redirect;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use axum::{Json, Router};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use izar_common::tls::{DaemonCertificates, pki};
 use izar_config::admin::oidc;
 use izar_config::console::ConsoleSettings;
-use serde_json::json;
+use serde_json::{Value, json};
 
 macro_rules! files {
     ($($name:literal),*) => {
@@ -33,44 +39,55 @@ const CONSOLE_FILES: &[(&str, &str)] = files![
     "chat.js",
     "conflicts.js",
     "deploy.js",
+    "deployment.js",
+    "deployments.js",
     "differences.js",
     "documents.js",
     "dom.js",
+    "examples.js",
     "explain.js",
     "export.js",
     "forms.js",
     "formula.js",
     "guards.js",
     "history.js",
+    "icons.js",
     "keys.js",
+    "kinds.js",
+    "launch.js",
     "main.js",
     "manual.js",
     "markdown.js",
     "messages.js",
     "models.js",
     "oidc.js",
+    "overview.js",
     "own.js",
     "pages.js",
     "parts.js",
+    "playground.js",
     "plot.js",
     "policy.js",
     "project-key.js",
     "projects.js",
     "providers.js",
     "pull.js",
-    "route-editor.js",
     "requests.js",
+    "route-editor.js",
     "routes.js",
     "scaling.js",
     "secret.js",
     "sentences.js",
+    "serve.js",
     "sources.js",
     "text.js",
+    "trials.js",
     "uploads.js",
     "usage.js",
     "users.js",
     "views.js",
     "words.js",
+    "workers.js",
     "zh-CN-codes.js",
     "zh-CN-details.js",
     "zh-CN-events.js",
@@ -80,23 +97,44 @@ const CONSOLE_FILES: &[(&str, &str)] = files![
     "zh-CN.js"
 ];
 
+/// The bytes of a certificate that fill a PEM line of 64 characters.
+const PEM_LINE_BYTES: usize = 48;
+
+const NO_CLUSTER_CA_MESSAGE: &str = "The cluster's CA did not issue the certificate of this address. Ask your administrator for its CA.\n\
+    此地址的证书不是由集群 CA 签发的。请向管理员索取其 CA 证书。\n";
+
+/// What the routes need that follow renewed certificates.
+struct ConsoleState {
+    /// `settings.json` without its field `ca`.
+    settings: Value,
+    headers: HeaderMap,
+    certificates: Arc<DaemonCertificates>,
+}
+
 /// The console's routes. The settings must have been checked.
 pub fn routes(
     settings: &ConsoleSettings,
     oidc: Option<&oidc::Settings>,
     has_manual: bool,
+    certificates: Arc<DaemonCertificates>,
 ) -> Router {
     let provider = oidc.map(|oidc| json!({"issuer": oidc.issuer, "client_id": oidc.audience}));
-    let settings_json =
-        json!({"controllers": settings.controllers, "oidc": provider, "manual": has_manual})
-            .to_string();
     let files = CONSOLE_FILES
         .iter()
         .map(|(name, text)| (*name, Bytes::from(*text)));
     let common_headers = security_headers(settings, oidc);
+    let state = ConsoleState {
+        settings: json!({"controllers": settings.controllers, "oidc": provider, "manual": has_manual}),
+        headers: common_headers.clone(),
+        certificates,
+    };
 
-    let mut router = Router::new().route("/console/", get(Redirect::permanent("/console")));
-    for (name, content) in files.chain([("settings.json", settings_json.into())]) {
+    let mut router: Router = Router::new()
+        .route("/console/", get(Redirect::permanent("/console")))
+        .route("/console/settings.json", get(serve_settings))
+        .route("/console/ca.pem", get(serve_ca))
+        .with_state(Arc::new(state));
+    for (name, content) in files {
         let mut headers = common_headers.clone();
         headers.insert(
             header::CONTENT_TYPE,
@@ -109,6 +147,32 @@ pub fn routes(
         router = router.route(&path, get((headers, content)));
     }
     router
+}
+
+async fn serve_settings(State(state): State<Arc<ConsoleState>>) -> Response {
+    let mut settings = state.settings.clone();
+    let ca = state.certificates.api_issuer();
+    settings["ca"] = json!(ca.map(|ca| json!({"sha256": pki::fingerprint(&ca)})));
+    (state.headers.clone(), Json(settings)).into_response()
+}
+
+/// Encodes the certificate anew, because its file may also hold a key, or a CA that the fingerprint does not cover.
+async fn serve_ca(State(state): State<Arc<ConsoleState>>) -> Response {
+    let headers = state.headers.clone();
+    let Some(ca) = state.certificates.api_issuer() else {
+        return (StatusCode::NOT_FOUND, headers, NO_CLUSTER_CA_MESSAGE).into_response();
+    };
+    let lines = ca.chunks(PEM_LINE_BYTES).map(|line| STANDARD.encode(line));
+    let body = lines.collect::<Vec<_>>().join("\n");
+    let pem = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+    let download = [
+        (header::CONTENT_TYPE, "application/x-pem-file"),
+        (
+            header::CONTENT_DISPOSITION,
+            "attachment; filename=\"ca.pem\"",
+        ),
+    ];
+    (headers, download, pem).into_response()
 }
 
 pub(super) fn content_type(name: &str) -> &'static str {

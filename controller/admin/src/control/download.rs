@@ -1,6 +1,6 @@
 //! `/v1/download`: this controller pulls a model from a hub by itself, because a browser cannot.
 //!
-//! The caller names only the hub and the model. Addresses, tokens and proxies come from the controller's
+//! The caller names only the hub and the model. Endpoints, tokens and proxies come from the controller's
 //! environment, so no caller can point it at another server. One download runs at a time. A restart ends
 //! it, and repeating it resumes.
 
@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::Error;
 use super::models::{self, Import};
 use super::proposals::{CURRENT_ADMIN_CALL, UnreadJsonBody, parse_deployment_name, read_json};
+use super::usable_hardware::UsableHardware;
 use super::{ControlApi, ControlApiState};
 
 /// The latest download of this controller.
@@ -63,7 +64,9 @@ enum DownloadStage {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "admin.control.download.Order")]
 pub(super) struct Order {
+    /// `OWNER/NAME`, or the address of the model's page on Hugging Face or ModelScope.
     model: String,
+    /// `huggingface` (the default) or `modelscope`. An address in `model` takes precedence.
     from: Option<String>,
     revision: Option<String>,
     name: Option<String>,
@@ -93,6 +96,8 @@ struct BlobStoreDownloadDestination {
 pub(super) struct DownloadSizingResponse {
     bytes: u64,
     plan: Option<SizingReport>,
+    /// Why `plan` leaves out GPUs, for at most 16 agents.
+    unusable_gpus: Vec<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -107,8 +112,15 @@ pub(super) async fn plan(
     body: UnreadJsonBody<Order>,
 ) -> Result<Json<DownloadSizingResponse>, Error> {
     let source = HubModelSource::from_request(&read_json(body).await?)?;
+    let is_external = source.pull_options.is_external;
     let download_plan = run_on_detached_thread(move || source.fetch_plan()).await?;
-    let servers = ServerDeviceGroup::of_fleet(&control.deps.agents.fleet());
+    let fleet = control.deps.agents.fleet();
+    let (servers, unusable_gpus) = if is_external {
+        (ServerDeviceGroup::of_fleet(&fleet), Vec::new())
+    } else {
+        let usable = UsableHardware::of_fleet(fleet);
+        (usable.servers, usable.unusable_gpus)
+    };
     let level = control
         .deps
         .raft
@@ -124,7 +136,11 @@ pub(super) async fn plan(
         .transpose()
         .map_err(Error::Invalid)?;
     let bytes = checksums::total_bytes(download_plan.files());
-    Ok(Json(DownloadSizingResponse { bytes, plan }))
+    Ok(Json(DownloadSizingResponse {
+        bytes,
+        plan,
+        unusable_gpus,
+    }))
 }
 
 /// `POST /v1/download`. It responds before the hub is contacted.
@@ -210,7 +226,7 @@ async fn run_download(
     source: HubModelSource,
     download: ModelDownload,
 ) {
-    let act = format!("downloading {:.300}", download.model);
+    let act = format!("downloading {:.300}", source.reference.to_string());
     control.try_record_local_act("", &act).await;
     let result = tasks::catching_panic(
         "pull",
@@ -297,12 +313,14 @@ impl HubModelSource {
     fn from_request(request: &Order) -> Result<Self, Error> {
         let hub = request.from.as_deref().unwrap_or("huggingface").parse();
         let hub = hub.map_err(|why| Error::Invalid(format!("from: {why}")))?;
-        let mut settings = HubSettings::from_environment(hub);
-        settings.revision = request.revision.clone().unwrap_or(settings.revision);
-        let reference = request.model.parse::<HubModelRef>();
+        let reference = request
+            .model
+            .parse::<HubModelRef>()
+            .and_then(|model| model.or_hub(hub).with_revision(request.revision.as_deref()))
+            .map_err(|why| Error::Invalid(format!("model: {why}")))?;
         Ok(Self {
-            settings,
-            reference: reference.map_err(|why| Error::Invalid(format!("model: {why}")))?,
+            settings: HubSettings::from_environment(reference.site()),
+            reference,
             pull_options: ModelPullOptions {
                 pre_tokenizer: None,
                 is_external: request.engine.is_some(),

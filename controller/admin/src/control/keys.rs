@@ -14,7 +14,7 @@ use izar_state::access::tenants::DEFAULT_TENANT_AND_PROJECT;
 use izar_state::command::{Command, CommandRejection};
 use izar_state::preconditions::CommandPrecondition;
 use izar_state::{ApiKey, ApiKeyStatus};
-use rand::Rng;
+use rand::RngExt;
 use schemars::JsonSchema;
 use serde::Deserialize;
 

@@ -21,6 +21,7 @@ use izar_admin_types::{
 use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
 use izar_state::ReplicatedConfig;
+use izar_state::partner::leaves::SiteAdmission;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -84,6 +85,7 @@ impl ControlApi {
         let summary = |deployment| {
             let described = describe::deployment(deployment, &config, &fleet);
             DeploymentSummary {
+                serving_outdated: described.serving_outdated(),
                 name: described.name,
                 revision: described.revision,
                 wanted: config.desired_replicas(deployment),
@@ -143,6 +145,19 @@ impl ControlApi {
             refused,
             cache: deps.health.answer_cache_stats(),
             alarms: deps.monitor.alarms(),
+            ready: Some(deps.health.readiness().ready),
+            warming_up: deps.raft.state().read(|state| state.is_warming_up()),
+            is_leaving: !matches!(
+                config.admission,
+                SiteAdmission::Open | SiteAdmission::Retired
+            ),
+            is_retired: config.admission == SiteAdmission::Retired,
+            retired_site_answers: deps.partner_link.does_retired_site_answer(),
+            encrypted_without_backup: deps.raft.state().read(|state| {
+                let revisions = state.encrypted_models_without_backup();
+                let models = revisions.filter_map(|revision| config.models.get(revision));
+                models.map(|model| model.short_name()).collect()
+            }),
         }
     }
 }

@@ -107,10 +107,18 @@ impl ManualWebsite {
         Ok(Self { files })
     }
 
-    fn respond(&self, path: &str) -> Response {
+    fn respond(&self, uri: &Uri) -> Response {
+        let path = uri.path();
         let mut name = path.strip_prefix("/manual/").unwrap_or(path).to_owned();
         if path.ends_with('/') {
             name += "index.html";
+        } else if self.files.contains_key(&format!("{name}/index.html")) {
+            // A page's relative links work only if its address ends with the slash.
+            let query = uri.query().map(|query| format!("?{query}"));
+            let address = format!("{path}/{}", query.unwrap_or_default());
+            // `Redirect` refuses a query that is not ASCII.
+            let headers = [(header::LOCATION, address.into_bytes())];
+            return (StatusCode::PERMANENT_REDIRECT, headers).into_response();
         }
         let (status, media_type, content) =
             match (self.files.get(&name), self.files.get("404.html")) {
@@ -143,7 +151,7 @@ impl ManualWebsite {
 }
 
 async fn serve(State(manual): State<Arc<ManualWebsite>>, uri: Uri) -> Response {
-    manual.respond(uri.path())
+    manual.respond(&uri)
 }
 
 fn find_folder() -> Option<PathBuf> {
@@ -180,15 +188,30 @@ mod tests {
             ("zh-CN/", 200),
             ("icon.svg", 200),
             ("link", 404),
+            ("zh", 404),
             ("zh-CN/../index.html", 404),
         ];
         for (name, status) in cases {
-            let answer = manual.respond(&format!("/manual/{name}"));
+            let answer = manual.respond(&format!("/manual/{name}").parse::<Uri>().unwrap());
             assert_eq!(answer.status().as_u16(), status, "{name}");
             let policy = answer.headers()[header::CONTENT_SECURITY_POLICY]
                 .to_str()
                 .unwrap();
             assert!(policy.starts_with("sandbox ") && !policy.contains("allow-same-origin"));
+        }
+    }
+
+    #[test]
+    fn a_folder_without_its_slash_is_redirected() {
+        let manual = ManualWebsite::read(site().path()).unwrap();
+        for (address, expected) in [
+            ("/manual/zh-CN", "/manual/zh-CN/"),
+            ("/manual/zh-CN?q=a", "/manual/zh-CN/?q=a"),
+            ("/manual/zh-CN?q=模型", "/manual/zh-CN/?q=模型"),
+        ] {
+            let answer = manual.respond(&Uri::from_static(address));
+            assert_eq!(answer.status(), StatusCode::PERMANENT_REDIRECT);
+            assert_eq!(answer.headers()[header::LOCATION], expected);
         }
     }
 

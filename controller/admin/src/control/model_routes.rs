@@ -41,7 +41,7 @@ pub(super) async fn set(
     Path(name): Path<String>,
     body: UnreadJsonBody<SetRouteRequest>,
 ) -> Result<Json<RouteView>, Error> {
-    let name = parse_deployment_name(&name)?;
+    let name = parse_route_name(&name)?;
     let request = read_json(body).await?;
     let targets = request.targets.into_iter();
     let mut route = ModelRoute {
@@ -63,7 +63,7 @@ pub(super) async fn set_weights(
     Path(name): Path<String>,
     body: UnreadJsonBody<SetWeights>,
 ) -> Result<Json<RouteView>, Error> {
-    let name = parse_deployment_name(&name)?;
+    let name = parse_route_name(&name)?;
     let request = read_json(body).await?;
     retry_on_conflict(|| async {
         let mut route = find_route(&*control.linearizable_config().await?, &name)?;
@@ -90,7 +90,7 @@ pub(super) async fn remove(
     State(control): ControlApiState,
     Path(name): Path<String>,
 ) -> Result<Json<RouteView>, Error> {
-    let name = parse_deployment_name(&name)?;
+    let name = parse_route_name(&name)?;
     let config = control.linearizable_config().await?;
     let removed = describe(&control, &config, &recent_traffic(&control), &name)?;
     let command = if removed.is_alias {
@@ -173,6 +173,16 @@ fn classify_hosted_models(
         )),
         None => Ok(()),
     }
+}
+
+/// Routes have the names of models, but the refusal has to say which of a request's names is meant.
+fn parse_route_name(name: &str) -> Result<DeploymentId, Error> {
+    if DeploymentId::new(name).is_err() {
+        return Err(Error::Invalid(format!(
+            "name: `{name}` cannot name a route; use at most 96 of a-z A-Z 0-9 . _ - and begin with a letter or digit"
+        )));
+    }
+    parse_deployment_name(name)
 }
 
 fn find_route(config: &ReplicatedConfig, name: &DeploymentId) -> Result<ModelRoute, Error> {

@@ -101,6 +101,8 @@ impl ControlApi {
             controllers: rows::controllers(&snapshot, leader.as_ref()),
             leader,
             partner: deps.partner_link.report(),
+            site_standing: deps.partner_link.standing_report(),
+            alone: self.latest_survival_verdicts(),
             counts: rows::health_counts(&config, &snapshot.fleet, &replicas),
             current: snapshot
                 .history

@@ -16,8 +16,8 @@ use super::{
     ControlApi, ControlApiState, acts, agents, alerts, audit, backup, backup_history, cache, clock,
     controllers, deploy, disks, document_reader, download, drain, explain, filters, gpus, guards,
     keys, knowledge, leaks, level, listings, logs, model_routes, models, objects, options,
-    overview, providers, pulls, redeploy, removals, revocations, separation, sites, sizing,
-    storage, tenants, traffic, usage, users,
+    overview, project_restore, providers, pulls, redeploy, removals, revocations, separation,
+    site_standing, sites, sizing, storage, survival, tenants, traffic, usage, users,
 };
 use route::{AdminHttpRoute, delete, get, post, put};
 
@@ -101,6 +101,7 @@ fn any_role_routes() -> Vec<AdminHttpRoute> {
         get("/v1/controllers", controllers::list, "Lists the controllers"),
         get("/v1/peers", listings::peers, "Checks the other controllers"),
         get("/v1/sites", sites::overview, "Shows the link to the other site"),
+        get("/v1/sites/leave", site_standing::show_leave, "Shows the progress of a planned stop"),
         get("/v1/sites/comparison", sites::compare, "Compares the data of both sites"),
         get("/v1/gpus", gpus::list, "Lists GPUs and repairs"),
         get("/v1/projects/{name}/contexts", usage::contexts, "Lists conversations"),
@@ -156,8 +157,13 @@ fn system_routes() -> Vec<AdminHttpRoute> {
         delete("/v1/controllers/{name}", controllers::remove, "Removes a controller"),
         put("/v1/controllers/{name}/address", controllers::set_address, "Gives a controller a new address"),
         post("/v1/gpus/release", gpus::release, "Returns a GPU to service"),
-        post("/v1/sites/{name}/lost", sites::declare_lost, "Declares the other site lost"),
+        post("/v1/sites/{name}/lost", site_standing::declare_lost, "Declares the other site lost"),
+        post("/v1/sites/{name}/retire", site_standing::retire, "Retires the other site for good"),
+        post("/v1/sites/leave", site_standing::leave, "Prepares this site for a planned stop")
+            .request_body::<site_standing::SiteLeaveRequest>(),
+        delete("/v1/sites/leave", site_standing::cancel_leave, "Takes this site back into service"),
         post("/v1/sites/adopt/{life}", sites::adopt, "Adopts a life of the other site"),
+        put("/v1/sites/acceptance", survival::set_acceptance, "Accepts that a site lacks something, or takes that back"),
         post("/v1/sites/drill", sites::start_drill, "Starts a drill"),
         post("/v1/alerts/silence", alerts::silence, "Silences a rule"),
         post("/v1/alerts/unsilence", alerts::unsilence, "Ends a silence"),
@@ -204,6 +210,8 @@ fn security_routes() -> Vec<AdminHttpRoute> {
         delete("/v1/projects/{name}", removals::remove_project, "Removes an empty project"),
         delete("/v1/projects/{name}/contexts", usage::delete_contexts, "Erases one conversation or all"),
         delete("/v1/projects/{name}/data", usage::erase_project, "Erases a project's data"),
+        get("/v1/projects/{name}/restore", project_restore::check, "Checks that a backup can be used to restore deleted items; needs the audit role too"),
+        put("/v1/projects/{name}/restore", project_restore::restore, "Lists or restores a project's deleted items from a backup; needs the audit role too"),
         post("/v1/projects/{name}/users/erase", users::erase, "Erases an end user's stored turns"),
     ]
 }

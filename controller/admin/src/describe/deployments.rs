@@ -8,7 +8,7 @@ use izar_common::draft::DraftMethod;
 use izar_common::engines::ModelEngineKind;
 use izar_common::id::{Hash, WorkerId};
 use izar_common::manifest::ModelManifest;
-use izar_common::wire::agent::EngineOptions;
+use izar_common::wire::agent::{EngineOptions, WeightRounding};
 use izar_inference::sampling;
 use izar_scheduler::fleet::{AgentView, FleetView};
 use izar_scheduler::planner;
@@ -106,6 +106,7 @@ pub fn deployment(
         max_batch: desired.engine.max_batch,
         max_context: desired.engine.max_context,
         quant: desired.engine.quant,
+        rounding: rounding(desired, config, fleet),
         kernels: desired.engine.kernels,
         device: desired.engine.device,
         activations: desired.engine.activations,
@@ -158,6 +159,28 @@ fn autoscaling(
             .get(&desired.id)
             .map(|scaled| scaled.last.clone()),
     })
+}
+
+/// How a language model's weights are rounded to four bits; `None` if none are. Until the model's headers are read, its
+/// format alone decides.
+pub fn rounding(
+    deployment: &Deployment,
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+) -> Option<WeightRounding> {
+    let engine = &deployment.engine;
+    let footprint = fleet.footprint(&deployment.revision);
+    let rounds = has_four_bit_format(deployment, config)
+        && footprint.is_none_or(|footprint| footprint.rounds_to_four_bits(engine));
+    rounds.then_some(engine.rounding())
+}
+
+/// Whether Izar's own engine runs a language model in `int4` or `int4-experts`.
+pub fn has_four_bit_format(deployment: &Deployment, config: &ReplicatedConfig) -> bool {
+    let model = config.models.get(&deployment.revision);
+    model.is_some_and(|model| model.manifest.engine() == ModelEngineKind::Decoder)
+        && deployment.engine.external.is_none()
+        && deployment.engine.quant.has_four_bits()
 }
 
 /// Names the draft method, as in [`DeploymentView::draft`].

@@ -122,6 +122,9 @@ pub(super) fn deployments(
     let row = |deployment: &Deployment| {
         let name = deployment.id.as_str();
         let ready = count_ready(deployment, replicas);
+        let wanted = config.desired_replicas(deployment);
+        let own_replicas = replicas.get(&deployment.id).into_iter().flatten();
+        let outdated = own_replicas.filter(|one| one.serves_outdated()).count() as u32;
         let first_tokens = recent
             .as_ref()
             .and_then(|one| one.traffic.first_token.get(name));
@@ -133,10 +136,11 @@ pub(super) fn deployments(
                 .get(&deployment.revision)
                 .map(|model| model.manifest.architecture.clone()),
             ready,
-            wanted: config.desired_replicas(deployment),
+            serving_outdated: outdated.min(wanted.saturating_sub(ready)),
+            wanted,
             queued: queued(name),
             p95_ms: p95.map(|seconds| (seconds * 1000.0).round() as u64),
-            detail: if ready < config.desired_replicas(deployment) {
+            detail: if ready < wanted {
                 why(deployment)
             } else {
                 String::new()

@@ -101,6 +101,7 @@ described!(A);
 described!(A, B);
 described!(A, B, C);
 described!(A, B, C, D);
+described!(A, B, C, D, E);
 
 /// What a handler may take.
 pub trait OpenApiHandlerArgument {
