@@ -78,7 +78,7 @@ follow_guides() {
 
 pieces_clients() { echo openai libraries agents vision; }
 suite_clients() {
-    need_node
+    check_node
     [ "$1" != libraries ] || need javac default-jdk-headless
     [ "$1" != agents ] || need ip iproute2
     need_programs
@@ -173,7 +173,7 @@ suite_open_webui() {
     counted tests/clients/run --izar "$programs/izar" open-webui
 }
 
-pieces_engines() { echo clients adapters faults vllm two-servers checks imports held-out; }
+pieces_engines() { echo clients adapters faults vllm two-servers checks imports held-out placeholders; }
 suite_engines() {
     need ip iproute2
     need_programs
@@ -214,7 +214,7 @@ suite_operators() {
     need chromium chromium
     need tmux tmux
     need curl curl
-    need_node
+    check_node
     [ -z "$long" ] || need_build
     need_programs
     step "operators"
@@ -265,13 +265,17 @@ suite_install() {
     tests/deploy/install "$@" || missed
 }
 
-pieces_bare_metal() { echo guides servers ansible-oldest ansible-newest; }
+pieces_bare_metal() { echo guides servers disaster ansible-oldest ansible-newest; }
 suite_bare_metal() {
     need_release_tools
     need_programs
     step "bare-metal/$1"
     if [ "$1" = guides ]; then
         IZAR=$programs/izar counted tests/run --strict python tests/manual/test_server_guides.py
+        return
+    fi
+    if [ "$1" = disaster ]; then
+        tests/deploy/bare_metal/disaster --bin "$programs" || missed
         return
     fi
     # Six servers in containers, from nothing to a first token. The long form adds bad inventories, failures, upgrades

@@ -51,8 +51,8 @@ class Changes(unittest.TestCase):
         read_the_whole_manual = {"operators", "playbooks"}
         for page, others in (
             ("docs/architecture.md", set()),
-            ("docs/kubernetes.md", {"kubernetes"}),
-            ("docs/gpus.md", {"long-guides/faults", "bare-metal/guides"}),
+            ("docs/containers.md", {"containers", "kubernetes"}),
+            ("docs/operating.md", {"long-guides/faults", "bare-metal/guides"}),
             ("docs/limits.md", {"slow/limits", "slow/alone"}),
         ):
             self.assertEqual(outdated_by(page), read_the_whole_manual | others, page)
@@ -111,7 +111,8 @@ class Entries(unittest.TestCase):
             piece = piece if piece in PIECES else "long-guides/faults"
             followers[piece] = followers.get(piece, "") + text
         for piece, text in followers.items():
-            pages = {f"docs/{name}.md" for name in re.findall(r'self\.open\("(.*?)"', text)}
+            opened = "".join(re.findall(r"self\.open\((.*)\)", text))
+            pages = {f"docs/{name}.md" for name in re.findall(r'"([\w-]+)[\w#-]*"', opened)}
             self.assertEqual(pages - inputs().of(piece), set(), piece)
 
     def check_needs(self, ending: str, needs: Callable[[str], list[set[str]]]) -> None:

@@ -1,4 +1,4 @@
-"""A guard service that blocks or masks the names of people in English texts. docs/guards.md shows its use.
+"""A guard service that blocks or masks the names of people in English texts. docs/filter.md shows its use.
 
 pip install torch transformers
 python3 name_guard.py [--port 8095] [--model NAME_OR_FOLDER]

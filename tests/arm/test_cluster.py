@@ -111,7 +111,7 @@ class Agent(unittest.TestCase):
             self.assertAlmostEqual(choice["logprobs"]["token_logprobs"][0], likeliest, delta=TOLERANCE)
 
     def test_answers_equal_those_of_x86_unless_glibc_differs_which_the_numerics_id_shows(self):
-        self.deploy("int4", "--quant int4")
+        self.deploy("int4", "--quant int4 --rounding plain")
         old_id, old_answers = self.results()
 
         self.testbed.stop("b-agent")

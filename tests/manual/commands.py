@@ -16,7 +16,7 @@ Entry = tuple[str, str]
 def blocks(folder: Path) -> Iterator[str]:
     yield (
         "A failure exits with 1, wrong usage with 2. Options that a command shares with its subcommands are listed "
-        "once. See also [the command line](../command-line.md)."
+        "once. See also [the command line](../console.md#command-line)."
     )
     for program in PROGRAMS:
         yield from describe(folder, [program], set())

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import forms
-from steps import Step, blocks, steps
+from steps import Step, blocks, read, steps
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "python"))
 
@@ -41,6 +41,8 @@ READS = re.compile(
 SHOWS_FAILURE = re.compile(r"(?m)^(izar[\w-]*: (?!warning|note)|FAILURE |the object store fails)")
 # Which of a worker's states `deploy --wait` sees depends on timing.
 PROGRESS = re.compile(r"(?m)(^\S+\.\d+ on \w+: .*\n)+")
+# The verdict of `izar status` also judges this machine, for example by its free disk.
+VERDICT = re.compile(r"(?m)^Healthy(: .*)")
 SYSTEM_PATH = r"(?<![\w./])/(?:etc|srv|var|opt)/"
 # Variables that a new reader would not have.
 SETTINGS = re.compile(r"IZAR_(?!TEST_)|AWS_")
@@ -81,13 +83,14 @@ class Reader(unittest.TestCase):
 
     # The page
 
-    def open(self, name: str) -> None:
+    def open(self, *parts: str) -> None:
+        """Takes these parts of the manual as one page. steps.py says how they are named."""
         self.tearDown()
-        self.page = ROOT / f"docs/{name}.md"
-        self.steps = [step for step in steps(self.page) if self.has_server or not NEEDS_SERVER.match(step.code)]
+        self.page, self.text = ", ".join(parts), read(*parts)
+        self.steps = [step for step in steps(self.text) if self.has_server or not NEEDS_SERVER.match(step.code)]
         self.assertTrue(self.steps)
         for step in self.steps:
-            step.output = step.output and PROGRESS.sub("…\n", step.output)
+            step.output = step.output and VERDICT.sub(r"…\1…", PROGRESS.sub("…\n", step.output))
 
     def follow(self, until: str | None = None) -> None:
         """Runs the remaining steps, or stops before the first later one that contains `until`."""
@@ -115,13 +118,13 @@ class Reader(unittest.TestCase):
 
     def quoted(self, start: str) -> str:
         """The first code within a sentence of the page that begins like this."""
-        found = re.search(rf"`({re.escape(start)}[^`\n]*)`", self.page.read_text())
-        assert found, f"{self.page.name} quotes nothing that begins with {start!r}"
+        found = re.search(rf"`({re.escape(start)}[^`\n]*)`", self.text)
+        assert found, f"{self.page} quotes nothing that begins with {start!r}"
         return self.localize(found[1])
 
     def block(self, words: str) -> str:
         """The page's first code block with these words."""
-        return self.localize(next(block.text for block in blocks(self.page) if words in block.text))
+        return self.localize(next(block.text for block in blocks(self.text) if words in block.text))
 
     def check(self, step: Step) -> None:
         code = self.localize(step.code)
@@ -140,7 +143,7 @@ class Reader(unittest.TestCase):
             self.names[SECRET] = secret[0]
         # The doctor also judges this machine, for example by its free disk.
         may_fail = SHOWS_FAILURE.search(shown) or code.startswith("izar doctor")
-        with self.subTest(page=self.page.name):
+        with self.subTest(page=self.page):
             if ids is None or (status and not may_fail):
                 self.fail(f"$ {code}\nThe page shows:\n{shown}\nIt exits with {status}, and prints:\n{self.printed}")
 
@@ -231,7 +234,7 @@ class Reader(unittest.TestCase):
         self.do(f"curl -sS --fail-with-body {self.ready()['plaintext_endpoint']}/v1/{route} {headers} -d '{body}'")
 
     def configure(self, settings: str, instead_of: str = r"\Z") -> None:
-        """Changes the controller's file, and kills it, so that `izar dev` starts it again."""
+        """Changes a running controller's file and restarts it, as an operator would. `izar dev` does the start."""
         file = self.cluster / "c1/controller.toml"
         file.write_text(re.sub(instead_of, f"\n{settings}\n", file.read_text(), count=1))
         self.do(f"izar-controller --config {file} --check-config")

@@ -27,7 +27,9 @@ class Table:
 
 
 def blocks(programs: Path) -> Iterator[str]:
-    yield "See [complete files](../configuration.md). A required key is needed only if its table is present."
+    yield (
+        "See [complete files](../bare-metal.md#configuration). A required key is needed only if its table is present."
+    )
     for daemon in DAEMONS:
         yield f"## {daemon}.toml"
         for section in tables(programs, daemon):

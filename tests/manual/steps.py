@@ -2,12 +2,17 @@
 
 In a `console` block, each line with `$ ` is a command, and the lines below it are its output. An `sh` block has only
 commands, and a `python` block is one program. A block after the paragraph "Output:" shows what the one before prints.
+
+A line `<a id="retries"></a>` begins a part of a page, which a test opens as "api#retries". The page's name alone means
+the text before the first such line, and the part whose id is that name.
 """
 
 import re
 from dataclasses import dataclass
 from pathlib import Path
 
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PART = re.compile(r'(?m)^<a id="([\w-]+)"></a>$')
 FENCED = re.compile(r"(?ms)^( *)```(\w*)\n(.*?)^\1```$")
 # A command goes on after a backslash, within single quotes, and until its loop or here-document ends.
 COMMAND = r"(?:for [^\n]*; do\n(?s:.*?)\ndone|.*<<'END'\n(?s:.*?)\nEND|(?:#.*|\\\n|\"[^\"\n]*\"|'[^']*'|.)+)"
@@ -28,8 +33,21 @@ class Step:
     is_python: bool = False
 
 
-def blocks(page: Path) -> list[Block]:
-    text = page.read_text()
+def parts(page: str) -> dict[str, str]:
+    """The text of each part of a page, by the name that opens it."""
+    first, *rest = PART.split((DOCS / f"{page}.md").read_text())
+    found = {page: first}
+    for anchor, text in zip(rest[::2], rest[1::2], strict=True):
+        name = page if anchor == page else f"{page}#{anchor}"
+        found[name] = found.get(name, "") + text
+    return found
+
+
+def read(*names: str) -> str:
+    return "".join(parts(name.partition("#")[0])[name] for name in names)
+
+
+def blocks(text: str) -> list[Block]:
     return [
         Block(
             language=found[2],
@@ -40,9 +58,9 @@ def blocks(page: Path) -> list[Block]:
     ]
 
 
-def steps(page: Path) -> list[Step]:
+def steps(text: str) -> list[Step]:
     found: list[Step] = []
-    for block in blocks(page):
+    for block in blocks(text):
         if block.is_output:
             found[-1].output = block.text
         elif block.language == "python":

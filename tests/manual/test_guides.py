@@ -24,6 +24,9 @@ class WithModel(Reader):
         self.open("quick-start")
         self.names["http://127.0.0.1:20651"] = self.ready()["plaintext_endpoint"]
         self.leave_out("cargo")
+        # test_long_guides.py downloads the second model.
+        self.leave_out("izar models deploy")
+        self.leave_out("izar chat --model")
         self.follow()
         self.names |= {"/tmp/izar-dev-…": str(self.cluster), SECRET: SECRET}
         self.assertIsNotNone(forms.match(f"…{self.block('is ready')}", self.do("cat dev.out")))
@@ -31,24 +34,35 @@ class WithModel(Reader):
         self.variables |= self.connection()
         self.open("api")
         self.follow()
-        self.open("agents")
+        self.open("moving-in#agents")
         self.follow()
-        self.open("retries")
+        self.open("api#retries")
         self.follow()
         self.open("batches")
         self.follow()
         self.open("signed-api")
         self.follow()
-        self.open("moving-in")
+        self.open("api#trust", "moving-in")
         self.save("hello.mjs", self.block("await fetch"))
         self.save("Hello.java", self.block("class Hello"))
         self.follow()
-        self.open("cache")
+        self.open("batches#cache")
+        self.follow()
+
+    def test_sharing(self):
+        self.start("--embeddings false --listen localhost")
+        self.open("quick-start#share")
+        self.leave_out("target/debug/izar dev")
+        self.names["https://gpu1:8443"] = self.ready()["endpoint"]
+        self.wait_for("grep SHA-256 dev.out")
+        self.assertIsNotNone(forms.match(f"…{self.block('To share')}…", self.do("cat dev.out")))
+        self.follow(until="izar chat")
+        self.assertIn(self.printed.strip().partition("=")[2], self.do("cat dev.out"))
         self.follow()
 
     def test_access(self):
         self.start("--embeddings false")
-        self.open("access")
+        self.open("access", "encryption#stored-data")
         self.names["prod"] = "smollm2-135m"
         # It is about noon in this zone, so the day's usage stays the same.
         self.names["Asia/Shanghai"] = f"Etc/GMT{time.gmtime().tm_hour - 12:+}"
@@ -105,6 +119,8 @@ class WithEcho(Reader):
         self.follow(until="backup list")
         (backup,) = self.folder.glob("srv/backup/izar/*.izarbak")
         self.names |= {"dev-local-20261231T063426Z-18-c1.izarbak": backup.name, "FILE": str(backup)}
+        self.follow(until="projects restore")
+        self.delete_by_mistake()
         self.follow(until="--drill")
         self.stop()
         self.follow(until="mv ")
@@ -118,6 +134,17 @@ class WithEcho(Reader):
         controller.wait()
         self.follow()
 
+    def delete_by_mistake(self):
+        self.do("izar projects set risk && izar --json keys create --project risk | jq -r .key > risk.key")
+        knowledge = "IZAR_KEY=$(cat risk.key) izar knowledge"
+        self.do(f"{knowledge} create loans")
+        for name in ("customer-4711.txt", "rules.txt"):
+            self.save(name, f"This is {name}.")
+            self.do(f"{knowledge} add loans {name}")
+        self.do("izar backup --to earlier")
+        self.do(f"{knowledge} remove loans --all --yes")
+        self.names["$BACKUP"] = str(next(self.folder.glob("earlier/*.izarbak")))
+
     def test_capacity(self):
         self.start("--model echo --agents 4")
         self.open("capacity")
@@ -128,7 +155,7 @@ class WithEcho(Reader):
         self.start()
         self.open("console")
         self.follow()
-        self.open("command-line")
+        self.open("console#command-line")
         self.do("izar tenants create bank && izar projects create risk --tenant bank")
         self.names[SECRET] = self.do("izar --json keys create --roles security | jq -r .key")
         self.follow(until="--json")
@@ -136,9 +163,9 @@ class WithEcho(Reader):
         self.follow()
 
     def test_end_users(self):
-        self.start()
-        self.open("end-users")
-        self.configure(self.block("[audit]"))
+        self.open("encryption#end-users")
+        self.save("settings.toml", self.block("[audit]"))
+        self.start("--model echo --config settings.toml")
         self.follow()
 
     def provider(self):
@@ -149,7 +176,7 @@ class WithEcho(Reader):
 
     def test_existing_servers(self):
         self.start()
-        self.open("existing-servers")
+        self.open("engines#existing-servers")
         self.names["http://192.0.2.21:8000"] = self.provider()
         self.configure(self.block("[providers"))
         self.do("izar models deploy echo --name prod --wait")
@@ -157,18 +184,18 @@ class WithEcho(Reader):
 
     def test_support_bundle(self):
         self.start()
-        self.open("support-bundle")
+        self.open("operating#support-bundle")
         self.follow()
         self.assertIn("agents/a1/workers.txt", self.do("tar tzf izar-support.tar.gz"))
 
     def test_history(self):
         self.start()
-        self.open("history")
+        self.open("alerts#history")
         self.follow()
 
     def test_hosted(self):
         self.start()
-        self.open("hosted")
+        self.open("engines#hosted")
         self.names["https://api.deepseek.com"] = self.provider()
         self.save("etc/izar/deepseek.secret", "secret")
         self.configure(self.block("[providers"))
@@ -177,7 +204,7 @@ class WithEcho(Reader):
 
     def test_leaked_key(self):
         self.start()
-        self.open("leaked-key")
+        self.open("administrators#leaked-key")
         self.do("izar --json keys create --roles security --operations any | jq -r .key > leaked.txt")
         admin = f"{self.ready()['plaintext_endpoint']}/admin/v1"
         curl = 'curl -H "Authorization: Bearer $(cat leaked.txt)"'
@@ -202,7 +229,7 @@ class WithEcho(Reader):
     def test_master_key(self):
         """The keys are plain files here."""
         self.start()
-        self.open("master-key")
+        self.open("encryption#master-key")
         self.leave_out("rm /etc/credstore")
         self.names |= {"east": "local", "credential:next-master-key": "../../new.key"}
         self.names["credential:previous-master-key"] = "../../old.key"
@@ -231,11 +258,11 @@ class WithEcho(Reader):
 
 class WithoutCluster(Reader):
     def test_documents(self):
-        self.open("documents")
+        self.open("knowledge#reading")
         self.follow()
 
     def test_configuration(self):
-        self.open("configuration")
+        self.open("bare-metal#configuration")
         self.names["/opt/izar/current/bin"] = str(PROGRAMS)
         for daemon, words in (("controller", "members = "), ("agent", "controllers = ")):
             self.save("good.toml", self.block(words))

@@ -41,9 +41,18 @@ class Models(Reader):
         self.wait_for("izar --json agents list | jq -e '.agents[0].workers | length == 1'")
         self.follow()
 
+    def test_quick_start(self):
+        """test_guides.py follows the other steps."""
+        self.start()
+        self.open("quick-start")
+        self.names["SmolLM2-1.7B"] = "SmolLM2-135M"
+        self.take(until="models deploy")
+        self.follow(until="curl")
+        self.take(until=None)
+
     def test_checking(self):
         self.start("--embeddings false")
-        self.open("checking")
+        self.open("routes#checking")
         # A busy machine needs more than the default budget.
         self.names["--save f32.json"] = "--save f32.json --lengths 1024"
         self.follow(until="izar models pull")
@@ -58,7 +67,7 @@ class Models(Reader):
 
     def test_drafts(self):
         self.start()
-        self.open("drafts")
+        self.open("routes#drafts")
         self.names["SmolLM2-1.7B"] = "SmolLM2-135M"
         self.follow(until="izar explain")
         self.do("izar chat --model smollm2-1.7b --temperature 0 --max-tokens 40 --once 'Describe Rome.'")
@@ -69,7 +78,7 @@ class Models(Reader):
     def test_knowledge(self):
         self.start("--speech")
         self.wait_for("grep 'whisper-base is ready' dev.out && grep 'l6-v2 is ready' dev.out", COMMAND_S)
-        self.open("knowledge")
+        self.open("knowledge", "images#speech")
         self.follow(until="--vision-model")
         self.serve_vision()
         self.follow()
@@ -116,7 +125,7 @@ class Peft(Reader):
 
     def test_training_importing_and_merging(self):
         self.start("--embeddings false --agents 2")
-        self.open("tuning-peft")
+        self.open("tuning#peft")
         pins = self.quoted("pip install").removeprefix("pip install ")
         self.assertIn(f"({pins})", (ROOT / "tests/engines/install-peft").read_text())
         self.follow(until="models import")
@@ -135,7 +144,7 @@ class Peft(Reader):
 
     def test_a_mixture_of_experts_takes_the_same_scripts(self):
         self.start()
-        self.open("tuning-peft")
+        self.open("tuning#peft")
         self.keep_only("import ")
         self.names["smollm2-135m"] = f"{GOLDEN}/qwen3-moe"
         self.follow()
@@ -201,7 +210,7 @@ class Services(Reader):
 
     def test_guards(self):
         self.start()
-        self.open("guards")
+        self.open("filter#guards")
         # test_guard_services.py uses this folder too, because the packages take gigabytes.
         tools = ROOT / "target/name-guard"
         subprocess.run([sys.executable, "-m", "venv", tools], check=True)
@@ -219,7 +228,7 @@ class Services(Reader):
     def test_object_store(self):
         self.background(f"{sys.executable} {ROOT}/tests/harness/store.py > store.json")
         self.start()
-        self.open("object-store")
+        self.open("backup#object-store")
         self.wait_for("grep port store.json")
         store = json.loads(self.do("cat store.json"))
         self.save("etc/izar/objects.secret", store["secret"])
@@ -242,7 +251,7 @@ class Faults(Reader):
     def test_clocks(self):
         self.variables |= clocks.environment()
         self.start()
-        self.open("clocks")
+        self.open("operating#clocks")
         for _ in range(2):
             self.post("responses", '{"model": "echo", "input": "Hello", "max_output_tokens": 1}')
         clocks.shift(3 * clocks.DAY, self.cluster / "c1/controller.toml")
@@ -255,7 +264,7 @@ class Faults(Reader):
 
     def test_damage(self):
         self.start()
-        self.open("damage")
+        self.open("operating#damage")
         self.do(f"izar models import {GOLDEN}/llama --name smol")
         weights = self.do(f"sha256sum {GOLDEN}/llama/model.safetensors").split()[0]
         blob = self.cluster / "c1/data/blobs" / weights
@@ -267,7 +276,7 @@ class Faults(Reader):
 
     def test_gpus(self):
         self.start()
-        self.open("gpus")
+        self.open("operating#gpus")
         agent = Agent(self.cluster, "a2", "", gpus=2)
         self.addCleanup(agent.stop)
         self.wait_for("izar gpus | grep healthy")
@@ -292,7 +301,7 @@ class Faults(Reader):
 
     def test_scaling(self):
         self.start("--model echo --echo-next-ms 200 --agents 2")
-        self.open("scaling")
+        self.open("routes#scaling")
         self.follow(until="models list")
         self.do("izar models undeploy echo && izar models set prod --scale-up-after 2s --max-replicas 2")
         self.wait_for(f"{CHAT} --model prod")
@@ -302,8 +311,12 @@ class Faults(Reader):
     def test_sites(self):
         self.start("--model echo --sites 2")
         self.open("sites")
-        self.names |= {"east": "a", "west": "b", "prod": "echo"}
+        self.names |= {"east": "a", "west": "b", "prod": "echo", "w-a1": "b-a1"}
         self.do("izar projects create risk")
+        self.follow(until="izar sites")
+        self.do("izar models deploy echo --name large --label gpu=h100 || true")
+        self.follow(until="--replicated")
+        self.do("izar models undeploy large")
         self.follow(until="declare-lost")
         self.save("dev/faults.json", '{"off": "b"}')
         self.wait_for("izar --json sites | jq -e '.partner.connected | not'")
@@ -311,10 +324,15 @@ class Faults(Reader):
 
         self.save("dev/faults.json", "{}")
         self.wait_for("izar --json sites | jq -e .partner.connected")
-        self.start_copy_of_site_b()
+        copy = self.start_copy_of_site_b()
         advice = "izar sites | grep -o 'izar sites adopt [0-9a-f]*'"
         self.wait_for(advice)
         self.names["5f0c3a9e71d2b846"] = self.do(advice).split()[-1]
+        self.follow(until="retire")
+
+        self.save("dev/faults.json", '{"off": "b"}')
+        copy.terminate()
+        self.wait_for("izar sites declare-lost b")
         self.follow()
 
     def test_the_tour_of_two_sites(self):
@@ -340,4 +358,4 @@ class Faults(Reader):
         (self.cluster / "copy").mkdir(0o700)
         self.save("dev/copy/controller.toml", settings)
         self.do("izar restore $(jq -r .kept_as backup.json) --config dev/copy/controller.toml")
-        self.background("izar-controller --config dev/copy/controller.toml")
+        return self.background("izar-controller --config dev/copy/controller.toml")

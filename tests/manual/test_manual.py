@@ -16,6 +16,9 @@ import settings
 from reference import PROGRAMS, REFRESH, ROOT
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+MOVED = dict(re.findall(r"(?m)^([^#\s]+) (\S+)$", (ROOT / "docs/site/moved.txt").read_text()))
+POINTERS = {ROOT / folder / name for folder in ("docs", "docs/zh-CN") for name in MOVED}
+FOR_CONTRIBUTORS = {"architecture", "kernel-counts", "numerics", "scheduling", "simulation", "testing"}
 
 
 class Reference(unittest.TestCase):
@@ -67,22 +70,30 @@ class Pages(unittest.TestCase):
                 target = page.parent / (path or page.name)
                 with self.subTest(page=str(page.relative_to(ROOT)), link=link):
                     self.assertTrue(target.exists())
+                    self.assertNotIn(target.resolve(), POINTERS)
                     if anchor:
                         self.assertIn(anchor, anchors(target))
 
+    def test_no_page_has_an_anchor_twice(self):
+        """GitHub and the site would number them differently."""
+        for page in (page for page in ROOT.glob("docs/**/*.md") if REFRESH not in page.read_text()):
+            found = anchors(page)
+            self.assertEqual({anchor for anchor in found if found.count(anchor) > 1}, set(), page)
+
     def test_every_page_for_users_is_in_both_languages_and_in_the_index(self):
-        names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md")} - {"README", "architecture"}
+        names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md") if page not in POINTERS} - {"README"}
         written = [page for page in ROOT.glob("docs/reference/*.md") if REFRESH not in page.read_text()]
         names |= {f"reference/{page.name.split('.')[0]}" for page in written}
         for index in ("docs/README.md", "docs/zh-CN/README.md"):
             text = (ROOT / index).read_text()
-            self.assertEqual([name for name in names if f"]({name}.md" not in text], [], index)
+            self.assertEqual([name for name in names if not re.search(rf"]\((\.\./)?{name}\.md\)", text)], [], index)
+        self.assertEqual({name for name in names if not (ROOT / f"docs/zh-CN/{name}.md").exists()}, FOR_CONTRIBUTORS)
 
     def test_chinese_pages_are_in_their_folder_and_linked_with_the_english_ones(self):
         docs = ROOT / "docs"
         # The console names this one, which only points into the folder.
         self.assertEqual(list(docs.rglob("*.zh-CN.md")), [docs / "alerts.zh-CN.md"])
-        for chinese in docs.glob("zh-CN/**/*.md"):
+        for chinese in set(docs.glob("zh-CN/**/*.md")) - POINTERS:
             name = chinese.relative_to(docs / "zh-CN")
             up = "../" * (len(name.parts) - 1)
             self.assertIn(f"[English](../{up}{name})", chinese.read_text().splitlines()[:3])
@@ -91,10 +102,16 @@ class Pages(unittest.TestCase):
     def test_the_pages_that_released_versions_name_still_exist(self):
         names = """
             administrators alerts alerts.zh-CN backup bare-metal clocks containers damage documents engines filter
-            gpu-setup gpus limits master-key migration model-formats models object-store operating signed-api sites
-            systemd upgrading
+            configuration gpu-setup gpus guards hosted kubernetes limits master-key migration model-formats models
+            object-store operating requests signed-api sites systemd upgrading zh-CN/alerts zh-CN/guards zh-CN/hosted
+            zh-CN/model-formats
         """
         self.assertEqual([name for name in names.split() if not (ROOT / f"docs/{name}.md").exists()], [])
+
+    def test_a_pointer_is_one_line_that_leads_where_the_site_does(self):
+        for page in filter(Path.exists, POINTERS):
+            (line,) = page.read_text().splitlines()
+            self.assertIn(f"]({MOVED[page.name]})", line)
 
 
 def without_code(page):
@@ -103,7 +120,8 @@ def without_code(page):
 
 def anchors(page):
     headings = re.findall(r"(?m)^#+ (.*)", without_code(page))
-    return [re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings]
+    explicit = re.findall(r'<a (?:id|name)="(.*?)">', without_code(page))
+    return explicit + [re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings]
 
 
 if __name__ == "__main__":

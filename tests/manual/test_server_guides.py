@@ -14,7 +14,7 @@ import image
 import pytest
 from reader import CHAT, PROGRAMS, ROOT, SECRET, Reader
 from servers import CLUSTER, CONTROL, CONTROLLERS, SUBNETS, Servers, address, name, until
-from steps import Step, blocks
+from steps import Step, blocks, read
 
 pytestmark = pytest.mark.timeout(7200)
 
@@ -101,7 +101,7 @@ class ByHand(OnOneServer):
         self.keep_only("sudo")
         self.follow()
         self.wait_for("izar level | grep 'HELD on c1'")
-        self.open("gpus")
+        self.open("operating#gpus")
         self.keep_only("systemctl")
         self.follow()
         self.wait_for_answer()
@@ -115,7 +115,7 @@ class ByHand(OnOneServer):
         self.names |= {"c1.example": address("c1"), "203.0.113.0/24": NETWORK}
         self.do("cd && useradd alice")
         self.follow(until="unbind")
-        files = [self.localize(block.text) for block in blocks(ROOT / "docs/configuration.md")]
+        files = [self.localize(block.text) for block in blocks(read("bare-metal#configuration"))]
         for daemon, text in zip(("controller", "agent"), files[:2], strict=True):
             self.write(f"/etc/izar/{daemon}.toml", re.sub(r'.*"c[23]".*\n|, "10\.0\.0\.1[23]:7400"', "", text))
             self.write(f"/etc/systemd/system/izar-{daemon}.service.d/override.conf", self.block("IPAddressAllow"))
@@ -143,7 +143,7 @@ class ByHand(OnOneServer):
         self.do("test -S /run/izar/gpu.sock")
 
     def replace_master_key(self):
-        self.open("master-key")
+        self.open("encryption#master-key")
         self.leave_out("ansible-playbook")
         self.do("cp master.key old.key")
         for setting in ("next_master_key =", "previous_master_key ="):
@@ -241,7 +241,7 @@ class WithAnsible(OnOneServer):
 
     def replace_master_key(self):
         old = self.on_server("izar master-key").partition("the master key ")[2].split()[0]
-        self.open("master-key")
+        self.open("encryption#master-key")
         self.keep_only("ansible-playbook")
         self.follow()
         self.do(f"test -s /etc/izar-deploy/pki/retired-master-key-{old}")

@@ -74,7 +74,7 @@ class Templates(unittest.TestCase):
                     kubernetes_validate.validate(one, version, strict=True)
 
     def test_the_guides_provider_gets_its_proxy_and_its_secrets(self):
-        guide = (CONTAINERS.parent / "docs/hosted.md").read_text()
+        guide = (CONTAINERS.parent / "docs/engines.md").read_text().split('<a id="hosted">')[1]
         objects = render(yaml.safe_load(guide.split("```yaml\n")[1].split("```")[0]))
         settings = objects["ConfigMap", "izar-controller"]["data"]["values.toml"]
         self.assertIn('\nproxy_password_file = "credential:proxy.secret"\n', settings)
@@ -367,7 +367,7 @@ class Pods(unittest.TestCase):
 
 
 def create_secrets(folder):
-    """The two Secrets, made as in docs/kubernetes.md."""
+    """The two Secrets, made as in docs/containers.md."""
     folder.mkdir()
     hosts = " ".join(f"{NET}.{110 + ordinal}" for ordinal in range(3))
     options = ("--user", os.getuid(), "--volume", f"{folder}:/secrets", "--env", f"IZAR_API_HOSTS={hosts}")

@@ -72,7 +72,7 @@ class Guide(Reader):
     def check_cuda_image(self):
         """The simulated card takes the place of the driver, which NVIDIA's container toolkit would add."""
         self.do(f"docker run --rm -w /opt/cuda {CUDA_IMAGE} ls -L lib/lib{{nvrtc,nccl}}.so include/cuda_fp16.h")
-        self.do(f"docker run --rm {CUDA_IMAGE} ls /usr/local/share/izar/manual/index.html")
+        self.do(f"docker run --rm {CUDA_IMAGE} ls /usr/local/share/izar/{{manual/index.html,THIRD-PARTY-NOTICES.txt}}")
         subprocess.run([ROOT / "tests/gpu/simulate", "true"], check=True)
         card = f"-v {ROOT}/target/gpu/lib/libcuda.so:/usr/lib/libcuda.so.1:ro -e FAKE_CARDS=A100:80:81920"
         card += " -e FAKE_VERSION=12090 -e IZAR_CARD_TIMEOUT_S=3600"

@@ -76,10 +76,10 @@ class Package(unittest.TestCase):
         self.assertRegex(sh("dpkg-query -W -f '${Depends}' izar"), r"libc6 \(>= 2\.\d+\)")
 
         docker("exec", "--detach", "--user", "alice", NAME, "izar", "dev", "--model", "echo")
-        self.assertTrue(until("an answer", lambda: sh("izar chat --once Hello", "alice")))
+        self.assertTrue(until("an answer", lambda: sh("izar chat --max-tokens 8 --once Hello", "alice")))
         (worker,) = sh("grep -lzx 'worke[r]' /proc/[0-9]*/cmdline | cut -d/ -f3", "alice").split()
         sh(f"kill -9 {worker}", "alice")
-        self.assertTrue(sh("izar chat --once Hello", "alice"))
+        self.assertTrue(sh("izar chat --max-tokens 8 --once Hello", "alice"))
 
         sh("apt-get purge -y izar")
         self.assertEqual(sh("find /usr /etc -name '*izar*'"), "")

@@ -1,4 +1,4 @@
-"""Follows docs/kubernetes.md, with a tiny model on CPUs."""
+"""Follows docs/containers.md, with a tiny model on CPUs."""
 
 import json
 import re
@@ -21,7 +21,7 @@ class Guide(Reader):
     command_s = 2 * LIMIT_S
 
     def test_a_cluster_is_installed_enlarged_renewed_and_restored(self):
-        self.open("kubernetes")
+        self.open("containers#helm")
         (self.folder / "containers").symlink_to(ROOT / "containers")
         self.save("small.json", json.dumps(dict.fromkeys(("controller", "agent"), {"resources": RESOURCES})))
         self.names = {

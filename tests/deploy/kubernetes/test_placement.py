@@ -7,7 +7,7 @@ import yaml
 from cluster import CHART, create, get, helm, installation, kubectl, run, until
 
 ZONE = "topology.kubernetes.io/zone"
-GUIDE = CHART.parents[1] / "docs/kubernetes.md"
+GUIDE = CHART.parents[1] / "docs/containers.md"
 # Nodes without a kubelet are tainted as not ready.
 ON_EMPTY_NODES = {"nodeSelector": {"test": "placement"}, "tolerations": [{"operator": "Exists"}], "storageClass": "any"}
 
