@@ -39,6 +39,8 @@ PROGRAMS = Path(os.environ.get("IZAR", ROOT / "target/debug/izar")).resolve().pa
 CONTROLLERS = {"a": ["a-c1", "a-c2", "a-c3"], "b": ["b-c1"]}
 # The limit of every wait. It only matters if a test fails or the machine is very busy.
 TIMEOUT_S = 180
+# Daemons get no other variables of the user. Without the second, training starves while other tests fill the cores.
+INHERITED_VARIABLES = ("PATH", "IZAR_TEST_EQUAL_PRIORITY")
 
 NODE_TOML = """
 cluster = "fixture"
@@ -85,7 +87,8 @@ class Testbed(contextlib.ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="izar-released-")))
-        self.environment = {"PATH": os.environ["PATH"], "SOFTHSM2_CONF": str(self.folder / "softhsm.conf")}
+        self.environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ}
+        self.environment["SOFTHSM2_CONF"] = str(self.folder / "softhsm.conf")
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
         self.addresses: dict[tuple[str, str], str] = {}
         self.callback(lambda: self.stop(*self.daemons, how=signal.SIGKILL))
