@@ -319,8 +319,8 @@ export const REFUSALS = {
     "本站点已有自己的设置，须达到功能级别 5 后才会加入。请查看 izar level",
   "this site joins once it has repeated the erasures of its restore":
     "本站点恢复后须先重新执行擦除，完成后才会加入",
-  "this site still lacks the other site's items and erasures; wait until `izar sites` shows that it has caught up":
-    "本站点尚未收齐另一站点的数据和擦除记录，请等待同步完成",
+  "this site still lacks the other site's items, erasures or audit records; wait until `izar sites` shows that it has caught up":
+    "本站点尚未收齐另一站点的数据、擦除记录或审计记录，请等待同步完成",
   "the items need {0} MiB of storage, but tenant {1} has {2} MiB left of its limit, so nothing was restored; raise its --context-mib, or choose fewer with --only":
     "这些数据需要 {0} MiB，而租户 {1} 的存储限额只剩 {2} MiB，因此未恢复任何数据。请调高 --context-mib，或用 --only 少选一些",
   "the project's items have changed since they were listed, so nothing was restored; run the command again":

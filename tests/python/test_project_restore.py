@@ -77,6 +77,20 @@ class Restoring(Cluster):
 
 
 class OneSite(Restoring):
+    def test_the_withdrawal_of_a_restored_copy_outlasts_the_next_restore(self):
+        api = self.api
+        store = api.vector_stores.create()
+        file = add(api, store, ("wrong.txt", b"aspirin"))
+        add(api, store, ("right.txt", b"aspirin"))
+        backup = self.backup()
+        api.files.delete(file.id)
+        self.withdraw(store, api.files.retrieve(new_ids(self.restore(backup))[file.id]))
+        api.vector_stores.delete(store.id)
+
+        self.restore(backup)
+        (copy,) = api.vector_stores.list()
+        self.assertEqual(found(api, copy, "aspirin"), ["right.txt"])
+
     def test_a_knowledge_base_returns_from_a_chain_as_it_was_and_only_once(self):
         api = self.api
         store = api.vector_stores.create(name="draft")

@@ -24,7 +24,6 @@ use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, Hash};
 use izar_common::tasks::spawn_blocking;
 use izar_consensus::chunk_pipe::BlockingChannelReader;
-use izar_state::ReplicatedState;
 use izar_state::access::tenants::Project;
 use izar_state::command::{AdminCallEffect, CommandRejection};
 use schemars::JsonSchema;
@@ -153,9 +152,10 @@ async fn find_project(
     }
     let config = control.linearizable_config().await?;
     let state = control.deps.raft.state();
-    if state.read(ReplicatedState::is_catching_up) {
+    // Only the audit trail has the withdrawals since the backup.
+    if state.read(|state| state.is_catching_up() || state.is_receiving_earlier_records()) {
         return Err(Error::Conflict(
-            "this site still lacks the other site's items and erasures; wait until `izar sites` shows that it has caught up".into(),
+            "this site still lacks the other site's items, erasures or audit records; wait until `izar sites` shows that it has caught up".into(),
         ));
     }
     let Some(project) = config.projects.get(name.as_str()) else {

@@ -171,6 +171,16 @@ impl ReplicatedState {
         ended.map(|trail| trail.written - trail.through).sum()
     }
 
+    /// Whether the partner has records of ended lives that it is still expected to send.
+    pub fn is_receiving_earlier_records(&self) -> bool {
+        let Some(lives) = self.lives().filter(|_| !self.is_partner_lost()) else {
+            return false;
+        };
+        self.incomplete_trails().iter().any(|trail| {
+            trail.life != lives.to && self.returned_through(trail.life) > Some(trail.through)
+        })
+    }
+
     /// Whether a search that finds nothing may still find something at the other site.
     pub fn may_lack_earlier_records(&self) -> bool {
         self.is_catching_up() || self.awaited_record_count() > 0

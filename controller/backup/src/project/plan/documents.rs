@@ -12,8 +12,8 @@ use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
 use super::{DocumentMarker, ItemCopy, RestorePlanner, document_id, ids, kind_of};
 
 /// The markers of each file in each knowledge base, oldest first. Both sites may have added a file, and a withdrawal
-/// covers both documents.
-type MarkersByFile = BTreeMap<[ItemId; 2], BTreeMap<ItemId, DocumentMarker>>;
+/// covers both documents. Restored copies of the file and the knowledge base count as the originals.
+type MarkersByFile = BTreeMap<[ids::ItemFamily; 2], BTreeMap<ItemId, DocumentMarker>>;
 
 impl RestorePlanner<'_> {
     pub(super) fn add_documents(&mut self) {
@@ -27,8 +27,14 @@ impl RestorePlanner<'_> {
                 // A deleted file also returns to the knowledge bases that had it.
                 && (self.selection.is_wanted(document.id) || items.contains_key(&file) && self.selection.is_wanted(file))
             {
-                let markers = markers.get(&[base, file]).unwrap_or(&no_markers);
-                self.add_document(document, &Vec::from_iter(markers.values()));
+                let families = [base, file].map(ids::ItemFamily::of);
+                let of_file = markers.get(&families).unwrap_or(&no_markers);
+                // A later document of the file, such as a restored copy, may have been withdrawn in this one's place.
+                let applicable = of_file.values().filter(|marker| {
+                    let marked = marker.owners[2];
+                    items.contains_key(&marked) || marked > document.id
+                });
+                self.add_document(document, &Vec::from_iter(applicable));
             }
         }
     }
@@ -50,10 +56,9 @@ impl RestorePlanner<'_> {
             });
         let mut markers = MarkersByFile::new();
         for marker in stored.chain(self.input.trail.markers.iter().cloned()) {
-            if let [base, file, document, ..] = marker.owners[..]
-                && items.contains_key(&document)
-            {
-                let of_file = markers.entry([base, file]).or_default();
+            if let [base, file, _document, ..] = marker.owners[..] {
+                let families = [base, file].map(ids::ItemFamily::of);
+                let of_file = markers.entry(families).or_default();
                 of_file.insert(marker.id, marker);
             }
         }

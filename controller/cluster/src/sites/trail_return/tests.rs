@@ -336,7 +336,9 @@ fn the_records_outlive_fires_in_turn_and_are_named_until_they_arrive() {
         [format!("records 1 to {last} of a.0000000000000010")]
     );
     assert_eq!(c.state.awaited_record_count(), last);
+    assert!(c.state.is_receiving_earlier_records());
     b.return_all(&mut c);
+    assert!(!c.state.is_receiving_earlier_records());
     assert!(!c.state.may_lack_earlier_records());
     assert_eq!(
         index::last_record_on_disk(&b.store.reader(), SiteLife(0x10)).unwrap(),
