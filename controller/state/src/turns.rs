@@ -211,6 +211,10 @@ pub(crate) struct TurnRow {
     /// forgotten first.
     pub order: u64,
     pub bill: TurnBill,
+    /// Whether its newest record was applied while turns waited for the partner, and so without the mark
+    /// `TurnUnacknowledged`. It is not stored, so no command may depend on it.
+    #[serde(skip)]
+    pub is_unmarked: bool,
 }
 
 impl TurnRecord {
@@ -359,6 +363,7 @@ impl TurnTable {
                 turn,
                 order: 0,
                 bill: TurnBill::default(),
+                is_unmarked: false,
             },
         );
     }

@@ -103,19 +103,21 @@ impl PartnerSiteLink {
         replication: PartnerReplicationMode,
     ) -> Result<(), CrossSiteRejection> {
         let state = self.raft.state();
-        let (must_wait, record) = state.read(|state| {
+        // The partner may have fallen behind or caught up since the record was applied.
+        let (must_wait, record, is_unmarked) = state.read(|state| {
             (
                 state.check_partner_wait(replication),
                 state.awaited_record(),
+                state.is_turn_unmarked(turn),
             )
         });
-        // If the partner is behind, applying the record has marked the turn as unacknowledged.
-        let is_marked = must_wait.is_err();
+        let is_exempt = must_wait == Ok(false);
+        let needs_mark = is_unmarked || must_wait == Ok(true);
         match must_wait {
-            Ok(false) => return Ok(()),
+            Ok(false) if !is_unmarked => return Ok(()),
             Err(rejection) if !self.can_reach_partner() => return Err(rejection),
             // A partner that is behind gets no new strict turns, but it may still acknowledge those that have begun.
-            Ok(true) | Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
         let is_acknowledged = |state: &ReplicatedState| {
             state
@@ -136,8 +138,8 @@ impl PartnerSiteLink {
         }
 
         // The partner may have left or been declared lost during the wait.
-        let is_excused = state.read(ReplicatedState::is_only_site_in_service);
-        if !is_marked {
+        let is_excused = is_exempt || state.read(ReplicatedState::is_only_site_in_service);
+        if needs_mark {
             // Without a quorum, the next turn tries again.
             let _ = propose(&self.raft, PartnerSiteCommand::StopWaiting(turn)).await;
         }

@@ -55,6 +55,11 @@ impl ReplicatedState {
         self.partner_turns.awaited_seq.unwrap_or(self.audit_seq())
     }
 
+    /// Whether a turn's newest record still needs its mark if the partner does not acknowledge it.
+    pub fn is_turn_unmarked(&self, turn: TurnId) -> bool {
+        self.turns.get(&turn).is_some_and(|row| row.is_unmarked)
+    }
+
     /// Marks a turn's newest record to be sent at once if the turn waits, and notes if it may stay unacknowledged.
     pub(super) fn await_partner_ack(&mut self, journal: &mut ApplyJournal, turn: TurnId) {
         // Also after the partner was retired, so that the trail shows which answers have no second copy.
@@ -69,6 +74,9 @@ impl ReplicatedState {
         let must_wait = self.check_partner_wait(replication);
         // A strict turn that has begun also waits for a partner that is behind, but is marked in advance.
         journal.output.wakes_partner_link |= must_wait != Ok(false);
+        if let Some(row) = self.turns.by_id.get_mut(&turn) {
+            row.is_unmarked = must_wait == Ok(true);
+        }
         if must_wait != Ok(true) {
             self.audit(journal, AuditEvent::TurnUnacknowledged { turn });
         }

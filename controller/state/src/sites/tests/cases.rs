@@ -195,6 +195,23 @@ fn a_strict_turn_that_ends_while_the_partner_is_behind_is_shipped_at_once() {
 }
 
 #[test]
+fn a_turn_needs_its_mark_if_the_partner_falls_behind_right_after_its_record() {
+    let world = &mut World::new(0).unwrap();
+    let mut opening = world.opening(0, "brief");
+    opening.admission_terms.replicated = PartnerReplicationMode::Strict;
+    let turn = opening.turn;
+    assert!(world.begin(0, opening, Command::OpenTurn));
+    world.order(
+        0,
+        PartnerSiteCommand::StopWaiting(izar_common::id::TurnId(1)),
+    );
+    assert!(world.sites[0].state.is_turn_unmarked(turn));
+
+    world.end_turn(0);
+    assert!(!world.sites[0].state.is_turn_unmarked(turn));
+}
+
+#[test]
 fn a_stream_from_before_a_project_was_erased_is_not_stored_again() {
     let world = &mut World::new(0).unwrap();
     let opening = world.opening(0, "erased");
