@@ -257,8 +257,16 @@ class Gate(routes.Hosting):
         ):
             answer = ask({"a": {"type": kind}, "n": {"type": "integer"}}, {"a": "PH"}, text)
             self.assertEqual(arguments(answer), {"a": value})
+        nested = ask({"a": {"type": "string"}, "n": {"type": "integer"}}, {"a": '{"w":"PH"}'}, "Ann Lee. «Ann\nLee»")
+        self.assertEqual(json.loads(arguments(nested)["a"]), {"w": "Ann Lee"})
         for field, value in (({"type": "integer", "minimum": 1}, "0"), ({"maxLength": 20}, "x" * 260 + " PH")):
             self.assert_refused(ask({"a": field}, {"a": value}), 503, "does not conform")
+
+        self.set_list("[records] pseudonymize\n10.20.30.40\n1984-03-07")
+        for form, value in (("ipv4", "10.20.30.40"), ("date", "1984-03-07")):
+            answer = ask({"a": {"type": "string", "format": form}}, {"a": "PH"}, f"Look up «{value}»")
+            self.assertEqual(arguments(answer), {"a": value})
+            self.assertIn("anyOf", self.sent()["tools"][0]["function"]["parameters"]["properties"]["a"])
 
     def test_a_found_name_breaks_no_keyword_of_a_schema(self):
         self.set_list("[people] mask\nMax")

@@ -87,8 +87,12 @@ struct DepseudonymizedPrefix {
 pub(crate) enum JsonScanState {
     NotJson,
     OutsideString,
+    AtStringStart,
     InString,
     AfterBackslash,
+    /// In a string that begins like JSON. No escape of a line break is right at every depth of it.
+    InNestedJson,
+    AfterNestedBackslash,
 }
 
 /// An empty table, for a request without placeholders. It must issue none, because its tag is not random.
@@ -158,6 +162,14 @@ impl PseudonymTable {
         self.values.iter().any(|entry| {
             entry.noun == TERM_PSEUDONYM_NOUN
                 && entry.plain.bytes().all(|byte| byte.is_ascii_digit())
+        })
+    }
+
+    /// Whether a term has a digit, and so may be a date, an IP address or a UUID.
+    pub fn has_term_with_digit(&self) -> bool {
+        self.values.iter().any(|entry| {
+            entry.noun == TERM_PSEUDONYM_NOUN
+                && entry.plain.bytes().any(|byte| byte.is_ascii_digit())
         })
     }
 
@@ -237,7 +249,7 @@ impl PseudonymTable {
         let mut rest = text;
         while let Some(c) = rest.chars().next() {
             let view = ZeroPaddedPartialText::new(rest.as_bytes());
-            let may_begin = c.is_ascii() && *json_state != JsonScanState::AfterBackslash;
+            let may_begin = c.is_ascii() && !json_state.is_after_backslash();
             match may_begin.then(|| self.parse_placeholder(&view)).flatten() {
                 Some(placeholder) => {
                     let value = placeholder.written;
@@ -245,10 +257,16 @@ impl PseudonymTable {
                         !value.starts_with('0') && value.bytes().all(|byte| byte.is_ascii_digit());
                     match *json_state {
                         JsonScanState::NotJson => restored.push_str(value),
+                        JsonScanState::InNestedJson => {
+                            restored.push_str(&value.replace(['\n', '\r', '\t'], " "))
+                        }
                         JsonScanState::OutsideString if !is_integer => {
                             restored.extend(["\"", escape_layout(value).as_str(), "\""])
                         }
                         _ => restored.push_str(&escape_layout(value)),
+                    }
+                    if *json_state == JsonScanState::AtStringStart {
+                        *json_state = JsonScanState::InString;
                     }
                     rest = &rest[placeholder.bytes..];
                 }
@@ -342,11 +360,20 @@ impl JsonScanState {
 
     pub(crate) fn advance(self, c: char) -> Self {
         match (self, c) {
-            (Self::OutsideString, '"') | (Self::AfterBackslash, _) => Self::InString,
-            (Self::InString, '"') => Self::OutsideString,
-            (Self::InString, '\\') => Self::AfterBackslash,
+            (Self::OutsideString, '"') => Self::AtStringStart,
+            (Self::AtStringStart | Self::InString | Self::InNestedJson, '"') => Self::OutsideString,
+            (Self::AtStringStart | Self::InString, '\\') => Self::AfterBackslash,
+            (Self::InNestedJson, '\\') => Self::AfterNestedBackslash,
+            (Self::AtStringStart, '{' | '[') | (Self::AfterNestedBackslash, _) => {
+                Self::InNestedJson
+            }
+            (Self::AtStringStart | Self::AfterBackslash, _) => Self::InString,
             (same, _) => same,
         }
+    }
+
+    fn is_after_backslash(self) -> bool {
+        matches!(self, Self::AfterBackslash | Self::AfterNestedBackslash)
     }
 }
 

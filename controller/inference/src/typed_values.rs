@@ -230,11 +230,12 @@ impl JsonRetyper {
     fn end_token(&mut self) {
         let token = std::mem::replace(&mut self.token, OpenJsonToken::None);
         let literal = &self.document[self.token_start..];
-        let text: String = match token {
-            OpenJsonToken::Word => literal.to_owned(),
-            _ => serde_json::from_str(literal).unwrap_or_default(),
+        let restore = |syntax| self.pseudonyms.restore(literal, syntax);
+        let unquote = |literal: &str| serde_json::from_str::<String>(literal).unwrap_or_default();
+        let (text, written) = match token {
+            OpenJsonToken::Word => (literal.to_owned(), restore(TextSyntax::Plain)),
+            _ => (unquote(literal), unquote(&restore(TextSyntax::Json))),
         };
-        let written = self.pseudonyms.restore(&text, TextSyntax::Plain);
         if token == OpenJsonToken::Key {
             if let Some(step) = self.path.last_mut() {
                 *step = JsonPathStep::Key(written);

@@ -244,3 +244,15 @@ fn no_value_leaves_in_a_later_turn_and_each_comes_back_as_it_was_spelled() {
         }
     }
 }
+
+#[test]
+fn a_term_with_a_line_break_keeps_nested_json_valid() {
+    let mut table = PseudonymTable::new(0);
+    let texts = ["Ann Lee", "Ann\nLee"].map(str::to_owned);
+    let sent = sent(&personal("pseudonymize"), &texts, &mut table);
+    let call = |inner: &str, outer: &str| json!([json!({"w": inner}).to_string(), outer]);
+    assert_eq!(
+        table.restore(&call(&sent[1], &sent[1]).to_string(), TextSyntax::Json),
+        call("Ann Lee", "Ann\nLee").to_string()
+    );
+}

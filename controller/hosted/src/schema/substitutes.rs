@@ -15,7 +15,7 @@ const SHORTEST_VALUE_CHARS: u64 = 11;
 const SMALLEST_PERSONAL_NUMBER: f64 = 1e10;
 /// A string that may be this long has room for a substitute as it is.
 const ROOMY_STRING_CHARS: u64 = 64;
-/// No hidden value has one of these formats.
+/// No personal number or mail address has one of these formats, and no term without a digit.
 const IMPERSONAL_FORMATS: [&str; 7] = [
     "date",
     "time",
@@ -33,7 +33,7 @@ const NUMBER_BOUNDS: [&str; 5] = [
     "multipleOf",
 ];
 /// These describe a field, or are the targets of references. They stay outside its alternatives.
-const OUTER_KEYWORDS: [&str; 8] = [
+const OUTER_KEYWORDS: [&str; 9] = [
     "title",
     "description",
     "default",
@@ -42,6 +42,7 @@ const OUTER_KEYWORDS: [&str; 8] = [
     "$id",
     "$defs",
     "definitions",
+    "components",
 ];
 
 /// Some servers copy a pattern into their grammar for JSON, so it must not match what a string has to escape.
@@ -55,6 +56,8 @@ pub struct Substitutes {
     pub pattern: String,
     /// Whether one of them may stand for a number below every personal number.
     pub has_small_number: bool,
+    /// Whether one of them stands for a term with a digit, such as a date or an IP address.
+    pub has_term_with_digit: bool,
     /// Whether a number may also stand in quotes, which the caller then removes. A model that opens a quote for an
     /// amount could otherwise go on only with a substitute.
     pub allows_quoted_numbers: bool,
@@ -135,6 +138,13 @@ impl Substitutes {
                     | "else",
                     inner,
                 ) => self.widen_counting(inner, count),
+                // Tools that come from OpenAPI keep the targets of their references here.
+                ("components", sections) => {
+                    let named = sections.get_mut("schemas").and_then(Value::as_object_mut);
+                    for subschema in named.into_iter().flat_map(Map::values_mut) {
+                        self.widen_counting(subschema, count);
+                    }
+                }
                 _ => {}
             }
         }
@@ -148,10 +158,11 @@ impl Substitutes {
         }
         let substitute = &self.pattern;
         if allows_type(field, "string") {
-            let is_narrow = restricts_strings(field)
-                && field["format"]
-                    .as_str()
-                    .is_none_or(|format| !IMPERSONAL_FORMATS.contains(&format));
+            let is_impersonal = field["format"]
+                .as_str()
+                .is_some_and(|format| IMPERSONAL_FORMATS.contains(&format));
+            let is_narrow =
+                restricts_strings(field) && (self.has_term_with_digit || !is_impersonal);
             // A longer string may have more than the value, such as a country code or the rest of a file's name.
             let is_short = max_length(field).is_some_and(|max| max <= SHORTEST_VALUE_CHARS);
             let around = if is_short { "" } else { ANY_TEXT_PATTERN };
@@ -204,14 +215,18 @@ mod tests {
     use super::*;
     use crate::schema::{JsonSchemaValidator, is_closed};
 
-    fn widened(mut schema: Value) -> Value {
-        let substitutes = Substitutes {
+    fn substitutes() -> Substitutes {
+        Substitutes {
             pattern: "MOBILE1xk|TERM2zk".to_owned(),
             has_small_number: false,
+            has_term_with_digit: false,
             allows_quoted_numbers: true,
             relies_on_grammar: true,
-        };
-        substitutes.widen(&mut schema);
+        }
+    }
+
+    fn widened(mut schema: Value) -> Value {
+        substitutes().widen(&mut schema);
         schema
     }
 
@@ -258,6 +273,27 @@ mod tests {
         ] {
             assert_eq!(widened(field.clone()), field);
         }
+    }
+
+    #[test]
+    fn a_date_or_an_address_takes_a_term_that_has_a_digit() {
+        let substitutes = Substitutes {
+            has_term_with_digit: true,
+            ..substitutes()
+        };
+        for format in IMPERSONAL_FORMATS {
+            let mut field = json!({"type": "string", "format": format});
+            assert_eq!(substitutes.widen(&mut field), 1, "{format}");
+        }
+    }
+
+    #[test]
+    fn a_field_among_the_components_of_openapi_takes_a_substitute() {
+        let components = json!({"schemas": {"tel": {"type": "integer"}}});
+        let schema = json!({"$ref": "#/components/schemas/tel", "components": components});
+        let validator = JsonSchemaValidator::new(&widened(schema).to_string()).unwrap();
+        assert!(validator.accepts(r#""MOBILE1xk""#));
+        assert!(!validator.accepts(r#""MOBILE3 x""#));
     }
 
     #[test]

@@ -42,6 +42,7 @@ pub fn widen_schemas(
     let substitutes = Substitutes {
         pattern: Vec::from_iter(placeholders.into_iter().chain(labels)).join("|"),
         has_small_number: pseudonyms.has_numeric_term(),
+        has_term_with_digit: pseudonyms.has_term_with_digit(),
         // Log-probabilities belong to the tokens as they were generated.
         allows_quoted_numbers: request.options.logprobs.is_none(),
         relies_on_grammar: location == ModelLocation::Local,

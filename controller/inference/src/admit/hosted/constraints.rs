@@ -131,6 +131,7 @@ fn conforms_with_labels(schema: &str, json: &str) -> bool {
     let labels = Substitutes {
         pattern: label_pattern(),
         has_small_number: false,
+        has_term_with_digit: false,
         allows_quoted_numbers: false,
         relies_on_grammar: false,
     };
