@@ -108,6 +108,17 @@ class Lacks(Pair):
         bed.kill(B)
         self.assertEqual([one["answer"] for one in self.verdicts().values()], ["unknown"] * 2)
 
+    def test_a_leave_does_not_succeed_once_the_other_site_has_a_lack(self):
+        bed = self.bed
+        self.launch()
+        bed.until("the leave", lambda: "you can stop it now" in bed.izar("sites leave --grace-s 0"))
+
+        bed.kill("b-agent")
+        bed.until("the lack", lambda: self.verdicts()["b"]["answer"] == "no")
+        self.assertRaisesRegex(Failure, "do not stop it: .*b/capacity/echo", bed.izar, "sites leave")
+        bed.izar("sites leave --cancel")
+        bed.until("a to serve again", lambda: self.is_ready(A))
+
 
 @unittest.skipUnless(shutil.which("softhsm2-util") and shutil.which("pkcs11-tool"), "it needs SoftHSM and OpenSC")
 class Keys(Pair):

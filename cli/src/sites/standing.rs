@@ -8,6 +8,8 @@ use izar_admin_types::site_standing::{
     DeclareSiteLostResponse, MAX_LEAVE_GRACE_S, PartnerStanding, RecoveryPoint, RetireSiteResponse,
     SiteLeavePhase, SiteLeaveProgress, SiteLeaveStatus, SiteStandingReport,
 };
+use izar_admin_types::sites::SitesOverview;
+use izar_admin_types::survival::SurvivalAnswer;
 use izar_client::admin::AdminClient;
 use izar_common::id::SiteId;
 use serde_json::json;
@@ -87,6 +89,7 @@ pub async fn leave(args: SiteLeaveArgs, globals: &GlobalArgs) -> anyhow::Result<
     }
     let partner = show::or_dash(status.partner.as_ref());
     ensure!(status.is_partner_reachable, describe_outage(site, &partner));
+    check_partner_serves(&admin, site).await?;
     show::print(globals.json, &status, |_| {
         format!(
             "site {site} has left, and {partner} has taken over its quotas and batches: you can stop it now\n\
@@ -206,6 +209,20 @@ async fn follow(
         }
     }
     Ok(status)
+}
+
+/// The other site was checked when the leave began, which may be an hour ago.
+async fn check_partner_serves(admin: &AdminClient, site: &SiteId) -> anyhow::Result<()> {
+    let SitesOverview { alone, .. } = admin.get("/v1/sites").await?;
+    let failed = alone
+        .iter()
+        .find(|verdict| verdict.site != *site && verdict.answer == SurvivalAnswer::No);
+    if let Some(objection) = failed.and_then(|verdict| verdict.objection()) {
+        bail!(
+            "site {site} has left, but do not stop it: {objection}; or serve again with: izar sites leave --cancel"
+        );
+    }
+    Ok(())
 }
 
 /// For a site that has left, and then lost contact with the one that took over.
