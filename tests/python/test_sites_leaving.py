@@ -241,6 +241,7 @@ class Retirement(PlannedStops):
         point = until(lambda: self.izar("sites declare-lost b"))["recovery_point"]
         self.assertTrue(stored_ms < point["complete_ms"] < cut_ms and point["last_data_ms"] < cut_ms, point)
         self.assertEqual([record["what"]["recovery_point"] for record in self.records("site_loss")], [point])
+        self.assertEqual([gap["reason"] for gap in self.izar("usage --monthly")["incomplete"]], ["other_site"])
         self.assertRegex(self.text("audit search --event site_loss"), r"from \d{4}-\d\d-\d\dT")
         self.restart(A)
         self.assertEqual([self.izar("sites")[field] for field in ("standing", "recovery_point")], ["lost", point])

@@ -118,6 +118,9 @@ pub(super) fn overlapping(
             .filter(|ms| ms + PARTNER_SILENCE_THRESHOLD_MS < now_ms)
         {
             add(UsageGapReason::OtherSite, Some(since_ms), lost_ms);
+        } else if lost_ms.is_some() {
+            let complete_ms = state.recovery_point_of(&partner.site).complete_ms;
+            add(UsageGapReason::OtherSite, complete_ms.or(lost_ms), lost_ms);
         }
     }
     gaps
