@@ -462,18 +462,9 @@ impl<'a> Strike<'a> {
         };
         self.tell(&from, &format!("{verb} {}", self.names(&to)));
 
-        let ip = |id: &ServerId| self.world.with(*id, |server| server.ip);
-        let mut links = Vec::new();
-        for one in from.iter().map(ip) {
-            for other in to.iter().map(ip) {
-                links.push((one, other));
-                links.extend(is_mutual.then_some((other, one)));
-            }
-        }
-        kernel::with(|kernel| kernel.network.cuts.extend(&links));
-        Some(Box::new(move |kernel| {
-            kernel.network.cuts.retain(|link| !links.contains(link))
-        }))
+        let links = self.world.links(&from, &to, is_mutual);
+        kernel::with(|kernel| kernel.network.cut(&links));
+        Some(Box::new(move |kernel| kernel.network.mend(&links)))
     }
 
     /// Switches a trouble on, and returns what switches it off.

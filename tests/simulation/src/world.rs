@@ -14,6 +14,7 @@ use izar_state::fixture::name;
 use crate::controller::{Controller, Process};
 use crate::history::{Plan, pick};
 use crate::kernel::disk::{File, Image};
+use crate::kernel::net::Link;
 use crate::kernel::{self, Exit, MachineId, OUTSIDE};
 use crate::operator::Task;
 use crate::trace;
@@ -234,6 +235,19 @@ impl World {
 
     pub fn members(&self, site: usize) -> Vec<ServerId> {
         self.those(|server| server.is_member && server.site == site)
+    }
+
+    /// The links from one group of servers to another, and back if `is_mutual`.
+    pub fn links(&self, from: &[ServerId], to: &[ServerId], is_mutual: bool) -> Vec<Link> {
+        let ip = |id: &ServerId| self.with(*id, |server| server.ip);
+        let mut links = Vec::new();
+        for one in from.iter().map(ip) {
+            for other in to.iter().map(ip) {
+                links.push((one, other));
+                links.extend(is_mutual.then_some((other, one)));
+            }
+        }
+        links
     }
 
     pub fn name(&self, id: ServerId) -> NodeId {

@@ -162,7 +162,7 @@ fn check_used_up(meter: usize, day: CalendarDay) {
 }
 
 /// sites.md, "Limits": a site that is started behind a cut link cannot know that it was declared lost.
-fn is_unaware_of_its_loss(controller: &Controller) -> bool {
+pub fn is_unaware_of_its_loss(controller: &Controller) -> bool {
     let Some(declared) = ledger().repaired_after.clone() else {
         return false;
     };

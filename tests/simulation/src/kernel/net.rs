@@ -22,11 +22,24 @@ pub const LOST: &str = "a datagram is lost";
 pub const LATE: &str = "a datagram is late";
 pub const REPEATED: &str = "a datagram is repeated";
 
+/// The way from the first address to the second.
+pub type Link = (Ipv4Addr, Ipv4Addr);
+
 #[derive(Default)]
 pub struct Network {
-    /// Nothing passes from the first address to the second.
-    pub cuts: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// Nothing passes these, not even what is already on its way.
+    pub cuts: BTreeSet<Link>,
     pub(super) sockets: BTreeMap<SocketAddrV4, Socket>,
+}
+
+impl Network {
+    pub fn cut(&mut self, links: &[Link]) {
+        self.cuts.extend(links);
+    }
+
+    pub fn mend(&mut self, links: &[Link]) {
+        self.cuts.retain(|link| !links.contains(link));
+    }
 }
 
 /// What happens to the datagrams that one machine sends. Each chance is from 0 to 1.
@@ -102,7 +115,9 @@ impl Kernel {
     }
 
     pub(super) fn deliver(&mut self, datagram: Datagram) {
-        if let Some(socket) = self.network.sockets.get_mut(&datagram.to)
+        let link = (*datagram.from.ip(), *datagram.to.ip());
+        if !self.network.cuts.contains(&link)
+            && let Some(socket) = self.network.sockets.get_mut(&datagram.to)
             && socket.arrived.len() < QUEUE
         {
             socket.arrived.push_back(datagram);

@@ -2,21 +2,27 @@
 
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use izar_state::command::Command;
 use izar_state::fixture::name;
 use izar_state::partner::losses::DeclaredSiteOutage;
+use tokio::time::{Instant, sleep};
 
 use super::restore::{Backups, back_up, restore_site};
 use super::{pause, quotas, sites};
+use crate::checks::quota::is_unaware_of_its_loss;
 use crate::ending::{eventually, witness_trail};
-use crate::kernel::disk::Image;
+use crate::kernel::{self, disk::Image};
 use crate::ledger::{Salvage, SiteEvent, ledger};
 use crate::trace::tell;
 use crate::world::{SITE_NAMES, World};
 
 /// The longest time for which a site is down before the next step.
 const DOWN_FOR: Duration = Duration::from_secs(3);
+/// Much shorter than a datagram takes to reach the other site.
+const WATCH_EVERY: Duration = Duration::from_millis(1);
+/// Much shorter than a call may take, so that no abandoned call cuts the link later.
+const WATCH_FOR: Duration = Duration::from_secs(10);
 
 /// It does not wait until the site serves, so the next procedure meets the restore.
 pub fn back_up_and_restore(world: &World, site: usize) {
@@ -41,7 +47,7 @@ pub fn back_up_and_restore(world: &World, site: usize) {
 }
 
 pub fn declare_and_repair(world: &World, site: usize, other: usize) {
-    let meter = quotas::add_meter(world, site);
+    let [contested, meter] = [(); 2].map(|()| quotas::add_meter(world, site));
     sites::await_exchange(world, site, other);
     let maintenance = world.maintenance.lock();
     quotas::spend_some(world, site, meter);
@@ -55,6 +61,9 @@ pub fn declare_and_repair(world: &World, site: usize, other: usize) {
 
     sites::start(world, site);
     drop(maintenance);
+    if rand::random_bool(0.8) {
+        return_over_a_failing_link(world, site, other, contested);
+    }
     quotas::use_up(world, site, meter);
     sites::await_exchange(world, site, other);
 }
@@ -132,6 +141,32 @@ fn lose(world: &World, site: usize, survivor: usize, backups: Option<&Backups>) 
 
     rebuild(world, site, backups);
     sites::await_recovery(world, site, survivor, meter);
+}
+
+/// A returning site hears of its loss, but the survivor does not hear back. So the survivor still takes from the share
+/// of the other, which must not spend it.
+fn return_over_a_failing_link(world: &World, site: usize, survivor: usize, meter: usize) {
+    let links = world.links(&world.members(site), &world.members(survivor), true);
+    tell("the link between the sites is cut");
+    kernel::with(|kernel| kernel.network.cut(&links));
+
+    eventually(world, "a returning site does not hear of its loss", || {
+        let links = links.clone();
+        world.call(world.any_member(site), async move |controller| {
+            kernel::with(|kernel| kernel.network.mend(&links));
+            let deadline = Instant::now() + WATCH_FOR;
+            while is_unaware_of_its_loss(&controller) {
+                ensure!(Instant::now() < deadline, "it has not heard of it");
+                sleep(WATCH_EVERY).await;
+            }
+            kernel::with(|kernel| kernel.network.cut(&links));
+            Ok(())
+        })
+    });
+    tell("the link has lasted just until the site heard of its loss");
+    quotas::compete(world, meter);
+    kernel::with(|kernel| kernel.network.mend(&links));
+    tell("the link between the sites is back");
 }
 
 /// Destroys the data of all controllers of a site.

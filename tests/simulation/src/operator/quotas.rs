@@ -64,6 +64,15 @@ pub fn use_up(world: &World, site: usize, meter: usize) {
     });
 }
 
+/// Asks each site for all of a quota. Whatever they answer, each call that is served checks the quota.
+pub fn compete(world: &World, meter: usize) {
+    for site in world.sites() {
+        eventually(world, "a site does not answer calls with a quota", || {
+            ask_for_all(world, site, meter).map(drop)
+        });
+    }
+}
+
 /// Uses up the first meter, which has been through the whole history, at each site.
 pub fn check_none_is_stranded(world: &World) {
     if ledger().meters > 0 {
