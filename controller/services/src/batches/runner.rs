@@ -16,7 +16,7 @@ use izar_state::ReplicatedState;
 use izar_state::items::{ItemKind, ProjectItem};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::input::{self, BatchInputReader};
@@ -38,6 +38,10 @@ const BATCH_PERSISTENT_ERROR_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The bytes of a batch's requests that run or wait for a permit, unless one alone has more.
 const MAX_BATCH_IN_FLIGHT_BYTES: usize = 4 << 20;
+
+/// The time over which a resumed batch starts its first lines. A new leader resumes all batches while clients retry
+/// their requests, which should not meet a burst of lines.
+const RESUMED_BATCH_RAMP_UP: Duration = Duration::from_secs(2);
 
 /// Runs the unfinished batches whenever this controller leads, until the future is dropped.
 pub async fn run(batches: Arc<BatchService>) {
@@ -240,12 +244,19 @@ async fn start_lines(
     let in_flight_bytes = Arc::new(Semaphore::new(MAX_BATCH_IN_FLIGHT_BYTES));
     // Short requests count as this many bytes, which limits their number. Starting twice as many as can run keeps the
     // tenant queued for its next permit.
-    let min_weight = MAX_BATCH_IN_FLIGHT_BYTES.div_ceil(2 * batch.max_concurrent_lines() as usize);
+    let concurrency = batch.max_concurrent_lines();
+    let min_weight = MAX_BATCH_IN_FLIGHT_BYTES.div_ceil(2 * concurrency as usize);
+    let is_resumed = has_result.contains(&true);
+    let began = Instant::now();
+    let mut ramp = (0..concurrency).map(|line| began + RESUMED_BATCH_RAMP_UP * line / concurrency);
 
     let mut input = BatchInputReader::open(batch)?;
     while let Some(mut requests) = input.next_requests().await? {
         requests.retain(|request| !has_result[usize::from(request.index)]);
         for request in requests {
+            if is_resumed && let Some(start) = ramp.next() {
+                sleep_until(start).await;
+            }
             let weight = request
                 .body
                 .len()
