@@ -50,6 +50,9 @@ pub async fn run(args: ProjectRestoreArgs, globals: &GlobalArgs) -> anyhow::Resu
         !args.project.is_empty(),
         "the project's name is empty; `izar projects list` shows the names"
     );
+    if let Some(entry) = args.only.iter().find(|entry| args.except.contains(entry)) {
+        bail!("{entry} is given to both --only and --except");
+    }
     let admin = globals.admin();
     let path = format!("/v1/projects/{}/restore", percent_encode(&args.project));
     let header = read_with_progress(&args.backup, "reading", |name, open| {

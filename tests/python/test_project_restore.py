@@ -150,6 +150,7 @@ class OneSite(Restoring):
         api.vector_stores.files.delete(unlisted.id, vector_store_id=store.id)
 
         self.assertIn("no deleted item `rihgt.txt`", self.refusal(backup, "--except rihgt.txt --yes"))
+        self.assertIn("both --only and --except", self.refusal(backup, "--only ward --except ward --yes"))
         report = self.restore(backup, f"--only ward --except {right.id} --yes")
         self.assertEqual(
             outcomes(report), {"mistake.txt": "restored", "right.txt": "left_out", "unlisted.txt": "restored"}
