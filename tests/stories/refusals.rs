@@ -457,6 +457,20 @@ fn a_development_cluster_without_the_gpu_stops_with_the_cause() {
 }
 
 #[test]
+fn a_development_cluster_stops_if_its_gpu_worker_cannot_start() {
+    let _machine = izar_tests::shared();
+    // The programs under test are built without wgpu.
+    let folder = izar_tests::binaries::repository().join("tests/golden/llama");
+    let model = folder.to_str().unwrap();
+    let line = ["dev", "--model", model, "--device=wgpu", "--api-port=0"];
+    let output = cli::run("izar", &line);
+    assert!(!output.success, "{}", output.stdout);
+    let last = output.stderr.lines().last().unwrap();
+    assert!(last.contains("built without wgpu"), "{}", output.stderr);
+    assert!(!last.contains("not ready within"), "{last}");
+}
+
+#[test]
 fn a_third_site_is_refused() {
     let output = cli::run("izar", &["dev", "--sites", "3", "--model", "echo"]);
     assert!(

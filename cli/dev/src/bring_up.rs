@@ -364,7 +364,7 @@ pub async fn wait_for_replicas(
         let workers = current.iter().flat_map(|d| &d.workers);
         let states: Vec<ReplicaState> = workers.map(|worker| worker.state).collect();
         let has_failed = |d: &DeploymentView| {
-            d.engine.is_some()
+            (d.engine.is_some() || d.device != ComputeDevice::Cpu)
                 && d.workers
                     .iter()
                     .any(|w| w.restarts >= MAX_CONSECUTIVE_CRASHES)

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use izar_common::id::DeploymentId;
 use izar_hub::{HubModelRef, resolve_local_path};
 use izar_text::Defaults;
@@ -45,7 +45,11 @@ impl DevModelSource {
                 Ok(Self::Path { path, name })
             }
             _ => {
-                let reference = HubModelRef::parse_unless_file(text).with_context(|| format!("--model {text}: use {SMOLLM2_NAME}, echo, OWNER/NAME, or the path of an existing model"))?;
+                let usage = format!(
+                    "--model {text}: use {SMOLLM2_NAME}, echo, OWNER/NAME, or the path of an existing model"
+                );
+                ensure!(text.contains('/'), usage);
+                let reference = HubModelRef::parse_unless_file(text).context(usage)?;
                 Ok(Self::Hub {
                     name: deployment_name(reference.name()),
                     source: HubModelSpec {
