@@ -57,6 +57,16 @@ class Defaults(Cluster):
         said = self.output(f"models deploy short --name twice --cache-mib {cache_mib} --replicas 2 --dry-run")
         self.assertIn(f"lower --cache-mib of twice from {cache_mib}", said)
 
+    def test_the_command_of_a_plan_fits_beside_another_deployment(self):
+        self.create("short", "neighbour", f"--cache-mib {self.usable_mib * 4 // 5} --wait")
+        [command] = re.findall(r"run: izar (.*--device cpu.*)", self.output("models plan long --max-batch 4096"))
+        self.assertIn("it fits", self.output(f"{command} --dry-run"))
+
+    def test_a_plan_says_that_a_folder_hides_a_model_of_its_name(self):
+        line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), "models", "plan", "long"]
+        done = subprocess.run(line, cwd=self.folder, capture_output=True, text=True, check=True)
+        self.assertIn("this plan is for the files at ./long", done.stderr)
+
     def test_a_smaller_batch_is_no_remedy_for_a_cache_that_is_too_large(self):
         said = self.output("models deploy short --cache-mib 9000000 --dry-run")
         self.assertRegex(said, r"would fit with --cache-mib \d+ on an otherwise empty server")

@@ -24,6 +24,7 @@ use izar_scheduler::sizing::report::{
 use izar_sizing::ModelFootprint;
 use serde_json::Value;
 
+use super::deploy::print_warning;
 use super::source;
 use crate::hub::{HubCaArgs, ModelHubArgs};
 use crate::{GlobalArgs, show};
@@ -110,6 +111,12 @@ pub async fn run(args: &ModelPlanArgs, globals: &GlobalArgs) -> anyhow::Result<(
     let path = Path::new(&args.model);
     let mut deploy_hint = DeployCommandHint::new(args);
     let report = if path.exists() {
+        if path.is_relative() && is_imported(&args.model, globals).await {
+            print_warning(&format!(
+                "this plan is for the files at ./{}; to plan the cluster's model of that name, change to another folder",
+                args.model
+            ));
+        }
         deploy_hint.needs_first("import", "NAME");
         let footprint = read_footprint(path).with_context(|| format!("read {}", path.display()))?;
         compute_sizing(args, &footprint, local_weights_bytes(path), globals).await?
@@ -327,12 +334,13 @@ fn format_server(server: &ServerReplicaLayouts, deploy_hint: &DeployCommandHint)
         Some(layout) => {
             let ReplicaLayout { quant, split, .. } = layout;
             let chosen = format!("--device {device} --quant {quant} --split {split}");
-            // An existing deployment would keep its cache. On a GPU, 0 means all that is left.
-            let cache_mib = match hardware.gpus {
-                0 => layout.cache_bytes.div_ceil(1 << 20),
-                _ => 0,
+            // On a GPU, 0 means all that is left, also if a deployment has had a fixed cache. On a CPU, only `deploy`
+            // knows how much memory the other deployments leave.
+            let cache = match hardware.gpus {
+                0 => "",
+                _ => " --cache-mib 0",
             };
-            let command = deploy_hint.format(&format!("{chosen} --cache-mib {cache_mib}"));
+            let command = deploy_hint.format(&format!("{chosen}{cache}"));
             format!("deploy chooses: {chosen}\n{command}")
         }
         None if layouts.is_empty() => "this --quant needs a GPU".to_owned(),
