@@ -212,6 +212,7 @@ in_ansible() {
 suite_operators() {
     # The console and izar top are tested in a real browser and a real terminal.
     need chromium chromium
+    [ -n "$(fc-list :lang=zh-cn)" ] || install_packages fonts-noto-cjk
     need tmux tmux
     need curl curl
     check_node
