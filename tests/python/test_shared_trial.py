@@ -64,6 +64,22 @@ class Trial(unittest.TestCase):
         return subprocess.check_output([*wrapper, IZAR, *words], env=self.variables, text=True, timeout=HANG_LIMIT_S)
 
 
+class Several(Trial):
+    def test_commands_return_to_the_first_cluster_when_a_second_stops_or_is_killed(self):
+        self.start()
+        self.izar("tenants", "set", "of-the-first")
+        for ending in (signal.SIGINT, signal.SIGKILL):
+            ready = self.folder / f"{ending.name}.json"
+            line = [*self.line[:-1], self.folder / ending.name, "--ready-file", ready]
+            second = self.enterContext(subprocess.Popen(line, env=self.variables, stdout=subprocess.DEVNULL))
+            self.addCleanup(second.kill)
+            until(ready.exists)
+            self.assertNotIn("of-the-first", self.izar("tenants", "list"))
+            second.send_signal(ending)
+            second.wait(HANG_LIMIT_S)
+            self.assertIn("of-the-first", self.izar("tenants", "list"))
+
+
 class Listening(Trial):
     def test_a_kept_folder_is_served_under_each_host_in_turn(self):
         for host in ("127.0.0.2", "localhost", "127.0.0.3", None):

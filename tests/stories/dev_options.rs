@@ -1,8 +1,6 @@
 //! A developer serves a model folder with `izar dev`, and chooses its precision and limits. Workers
 //! get the developer's environment, which is how they find the libraries of a card.
 
-use std::path::Path;
-
 use izar_tests::binaries::repository;
 use izar_tests::cluster::Options;
 use serde_json::json;
@@ -12,11 +10,15 @@ fn commands_find_the_cluster_as_soon_as_its_ready_file_appears() {
     let _machine = izar_tests::shared();
     let cluster = Options::echo(1, 1).start();
     let (_, runtime_folder) = &cluster.environment()[0];
-    let link = Path::new(runtime_folder).join("izar-dev");
+    let registration = (std::fs::read_dir(runtime_folder).unwrap())
+        .map(Result::unwrap)
+        .find(|file| file.file_name().to_string_lossy().starts_with("izar-dev."))
+        .unwrap();
+    let ready_file = std::fs::read_to_string(registration.path()).unwrap();
 
-    let linked = link.symlink_metadata().unwrap().modified().unwrap();
-    let written = link.metadata().unwrap().modified().unwrap();
-    assert!(linked <= written, "the link came after the ready file");
+    let registered = registration.metadata().unwrap().modified().unwrap();
+    let written = std::fs::metadata(ready_file).unwrap().modified().unwrap();
+    assert!(registered <= written, "the ready file came first");
     cluster.finish(&[]);
 }
 

@@ -1,16 +1,25 @@
 //! Finds the cluster that `izar dev` runs, so that other commands of the same user need no options.
 //!
-//! A link in the user's runtime folder, or else in the cache folder, points to the ready file of
-//! the newest cluster. If a killed `izar dev` left the link behind, no controller answers at its
-//! socket, and the link is ignored.
+//! Each `izar dev` writes the path of its ready file into a file of its own, in the user's runtime
+//! folder or else in the cache folder, and keeps that file locked. Commands use the newest file that
+//! is locked, so they ignore what a killed `izar dev` left behind. They never turn to an older cluster
+//! only because the newest does not answer.
 
-use std::os::unix::fs::symlink;
+use std::ffi::OsString;
+use std::fs::{File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
+use tempfile::NamedTempFile;
 
 use crate::ready_file::{DevClusterProcess, ReadyFile};
+
+/// The start of a registration's file name. The time of the registration follows.
+const REGISTRATION_PREFIX: &str = "izar-dev.";
 
 /// The folder where `izar` keeps files for this user.
 pub fn cache_folder() -> anyhow::Result<PathBuf> {
@@ -24,32 +33,56 @@ pub fn cache_folder() -> anyhow::Result<PathBuf> {
         .join("izar"))
 }
 
-fn link_path() -> anyhow::Result<PathBuf> {
+fn registry_folder() -> anyhow::Result<PathBuf> {
     let runtime = std::env::var_os("XDG_RUNTIME_DIR")
         .map(PathBuf::from)
         .filter(|folder| folder.is_absolute());
-    Ok(runtime.map_or_else(cache_folder, Ok)?.join("izar-dev"))
+    runtime.map_or_else(cache_folder, Ok)
 }
 
-/// Makes the cluster with this ready file the one that other commands find.
-pub(crate) fn register(file: &Path) -> anyhow::Result<()> {
-    let link = link_path()?;
-    let file = std::path::absolute(file)?;
-    let temp_link = link.with_extension(std::process::id().to_string());
-    std::fs::create_dir_all(link.parent().context("find the folder of the link")?)?;
-    symlink(file, &temp_link)?;
-    std::fs::rename(temp_link, link)?;
-    Ok(())
+/// Makes the cluster with this ready file the one that other commands find, until the result is dropped.
+pub(crate) fn register(ready_file: &Path) -> anyhow::Result<NamedTempFile> {
+    register_in(&registry_folder()?, ready_file)
 }
 
-/// Removes the link, unless it points to another cluster by now.
-pub(crate) fn unregister(file: &Path) {
-    let (Ok(link), Ok(file)) = (link_path(), std::path::absolute(file)) else {
-        return;
-    };
-    if std::fs::read_link(&link).is_ok_and(|target| target == file) {
-        let _ = std::fs::remove_file(link);
+fn register_in(folder: &Path, ready_file: &Path) -> anyhow::Result<NamedTempFile> {
+    std::fs::create_dir_all(folder)?;
+    for stale in registrations(folder)?.filter(|registration| !registration.is_running) {
+        let _ = std::fs::remove_file(stale.path);
     }
+    let nanos = UNIX_EPOCH.elapsed()?.as_nanos();
+    let mut file = NamedTempFile::with_prefix_in(format!("{REGISTRATION_PREFIX}{nanos}."), folder)?;
+    // Others skip an empty file, so they cannot take this one for stale before it is locked.
+    file.as_file().lock()?;
+    file.write_all(std::path::absolute(ready_file)?.as_os_str().as_bytes())?;
+    Ok(file)
+}
+
+struct Registration {
+    path: PathBuf,
+    ready_file: PathBuf,
+    is_running: bool,
+}
+
+fn registrations(folder: &Path) -> io::Result<impl Iterator<Item = Registration>> {
+    Ok(std::fs::read_dir(folder)?.filter_map(|entry| {
+        let path = entry.ok()?.path();
+        let name = path.file_name()?.to_str()?;
+        let (nanos, _) = name.strip_prefix(REGISTRATION_PREFIX)?.split_once('.')?;
+        nanos.parse::<u128>().ok()?;
+        let content = std::fs::read(&path).ok().filter(|text| !text.is_empty())?;
+        let lock = File::open(&path).ok()?.try_lock_shared();
+        Some(Registration {
+            path,
+            ready_file: OsString::from_vec(content).into(),
+            is_running: matches!(lock, Err(TryLockError::WouldBlock)),
+        })
+    }))
+}
+
+fn newest_ready_file(folder: &Path) -> Option<PathBuf> {
+    let running = (registrations(folder).ok()?).filter(|registration| registration.is_running);
+    Some(running.max_by(|a, b| a.path.cmp(&b.path))?.ready_file)
 }
 
 /// The running cluster, if there is one.
@@ -72,7 +105,7 @@ pub fn find_admin_socket() -> Option<PathBuf> {
 }
 
 fn read_registered() -> Option<ReadyFile> {
-    ReadyFile::read(&std::fs::read_link(link_path().ok()?).ok()?).ok()
+    ReadyFile::read(&newest_ready_file(&registry_folder().ok()?)?).ok()
 }
 
 fn first_answering_socket(ready: &ReadyFile) -> Option<PathBuf> {
@@ -83,4 +116,39 @@ fn first_answering_socket(ready: &ReadyFile) -> Option<PathBuf> {
     sockets
         .find(|socket| UnixStream::connect(socket).is_ok())
         .cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_cluster_that_still_runs_is_found() {
+        let folder = tempfile::tempdir().unwrap();
+        let found = || newest_ready_file(folder.path());
+        let [first, second, third] = ["/first", "/second", "/third"]
+            .map(|ready_file| register_in(folder.path(), Path::new(ready_file)).unwrap());
+        drop(second);
+        assert_eq!(found(), Some("/third".into()));
+        drop(third);
+        assert_eq!(found(), Some("/first".into()));
+        drop(first);
+        assert_eq!(found(), None);
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn what_a_killed_cluster_left_is_ignored_and_removed_at_the_next_start() {
+        let folder = tempfile::tempdir().unwrap();
+        let register = |ready_file| register_in(folder.path(), Path::new(ready_file)).unwrap();
+        let users_file = folder.path().join("izar-dev.notes.txt");
+        std::fs::write(&users_file, "text").unwrap();
+        let _first = register("/first");
+        let (lock, left) = register("/killed").keep().unwrap();
+        lock.unlock().unwrap();
+        assert_eq!(newest_ready_file(folder.path()), Some("/first".into()));
+        let _next = register("/next");
+        assert!(!left.exists());
+        assert!(users_file.exists());
+    }
 }

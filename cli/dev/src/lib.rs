@@ -292,7 +292,6 @@ pub async fn run(args: DevArgs, json: bool) -> anyhow::Result<()> {
         () = &mut stop_signal => Ok(()),
     };
     eprintln!("izar dev: stopping");
-    discovery::unregister(&args.ready_file(&layout));
     children.stop().await;
     if let Some(file) = &args.ready_file {
         // Its processes no longer exist.
@@ -375,9 +374,9 @@ async fn serve(
         processes: Vec::new(),
     };
     // A script may run its first command as soon as the ready file appears.
-    if let Err(error) = discovery::register(&file) {
+    let _registration = discovery::register(&file).inspect_err(|error| {
         eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
-    }
+    });
     let on_first_write = |ready: &ReadyFile| {
         let mut sharing = String::new();
         if args.listen.is_some() {
