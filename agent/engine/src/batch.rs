@@ -133,6 +133,8 @@ struct WaitingSequence {
     sequence: Sequence,
     /// `None` after a preemption, because the executor keeps the sampler.
     sampler: Option<Sampler>,
+    /// Whether the last step left it out for another reason than its prefix. Only then may it move to another worker.
+    lacks_room: bool,
 }
 
 /// The urgent-only steps since the other sequences were last computed.
@@ -150,6 +152,14 @@ struct ScheduledSequence {
 }
 
 impl WaitingSequence {
+    fn new(sequence: Sequence, sampler: Option<Sampler>) -> Self {
+        Self {
+            sequence,
+            sampler,
+            lacks_room: false,
+        }
+    }
+
     /// Whether the sequence has never run, here or on another worker.
     fn is_new(&self) -> bool {
         self.sampler.is_some() && !self.sequence.is_resumed
@@ -269,9 +279,8 @@ impl BatchScheduler {
         self.next_sequence_id += 1;
         let final_event = sequence.final_event(&self.limits);
         if final_event.is_none() {
-            let sampler = Some(sampler);
-            self.waiting
-                .insert(jobs_ahead, WaitingSequence { sequence, sampler });
+            let waiting = WaitingSequence::new(sequence, Some(sampler));
+            self.waiting.insert(jobs_ahead, waiting);
         }
         final_event
     }
@@ -286,10 +295,9 @@ impl BatchScheduler {
             .iter()
             .position(|w| w.sequence.job_id == job_id)
         {
-            let WaitingSequence { sequence, sampler } =
-                self.waiting.remove(index).expect("it is there");
-            if sampler.is_none() {
-                self.finished_ids.push(sequence.id);
+            let waiting = self.waiting.remove(index).expect("it is there");
+            if waiting.sampler.is_none() {
+                self.finished_ids.push(waiting.sequence.id);
             }
         }
         if let Some(index) = self.running.iter().position(|s| s.job_id == job_id) {
@@ -312,6 +320,7 @@ impl BatchScheduler {
         self.allocate_decode_blocks();
         let mut block_copies = Vec::new();
         self.admit_waiting(&mut block_copies);
+        self.mark_those_without_room();
         let mut step = ScheduledStep {
             finished_ids: std::mem::take(&mut self.finished_ids),
             new_samplers: std::mem::take(&mut self.new_samplers),
@@ -483,6 +492,7 @@ impl BatchScheduler {
             self.scheduled_ahead.push(ScheduledSequence::new(sequence));
         }
         self.attach_cache_changes(&mut step.batch);
+        self.mark_those_without_room();
         Some(step)
     }
     /// Tells the model which blocks to clear and which states to change before a step.
@@ -556,10 +566,7 @@ impl BatchScheduler {
         let class_start = self
             .waiting
             .partition_point(|w| w.sequence.class < victim.class);
-        let waiting = WaitingSequence {
-            sequence: victim,
-            sampler: None,
-        };
+        let waiting = WaitingSequence::new(victim, None);
         self.waiting.insert(class_start, waiting);
         Some(index)
     }
@@ -655,8 +662,9 @@ impl BatchScheduler {
                 return false;
             }
         }
-        let WaitingSequence { sequence, sampler } =
-            self.waiting.remove(index).expect("it is there");
+        let WaitingSequence {
+            sequence, sampler, ..
+        } = self.waiting.remove(index).expect("it is there");
         if sampler.is_some() && self.draft_state.is_some() {
             self.new_draft_sequences
                 .push(sequence.to_draft_sequence(&self.limits));

@@ -13,23 +13,30 @@ impl BatchScheduler {
             stage,
             unread_tokens: self.unread_tokens(sequence) as u32,
         };
-        let prefills: Vec<_> = (self.running.iter())
+        let reading = (self.running.iter())
             .filter(|sequence| self.unread_tokens(sequence) > 1)
-            .collect();
+            .map(|sequence| progress(sequence, JobStage::Reading));
         let waiting = self.waiting.iter().map(|waiting| {
-            let sequence = &waiting.sequence;
-            // Another job is reading its prefix, which a move would throw away.
-            let shares_prefill = (prefills.iter())
-                .any(|other| sequence.should_wait_for_prefix(other, &self.block_pool));
-            let stage = if shares_prefill {
-                JobStage::Reading
-            } else {
+            let stage = if waiting.lacks_room {
                 JobStage::Waiting
+            } else {
+                JobStage::Reading
             };
-            progress(sequence, stage)
+            progress(&waiting.sequence, stage)
         });
-        let reading = (prefills.iter()).map(|sequence| progress(sequence, JobStage::Reading));
         reading.chain(waiting).collect()
+    }
+
+    /// Decides which of the jobs that a step leaves out are reported as waiting, which makes them move. One whose prefix
+    /// another job is reading is not, because a move would compute that prefix again.
+    ///
+    /// A report cannot decide this by itself: between steps, it would also find jobs that the next step admits.
+    pub(super) fn mark_those_without_room(&mut self) {
+        for waiting in &mut self.waiting {
+            waiting.lacks_room = !(self.running.iter())
+                .filter(|other| other.uncomputed_tokens().len() > 1)
+                .any(|other| (waiting.sequence).should_wait_for_prefix(other, &self.block_pool));
+        }
     }
 
     /// Includes the tokens of the current step.

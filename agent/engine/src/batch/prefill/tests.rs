@@ -1,6 +1,7 @@
 //! Drives the batch scheduler with the modelled times of a CPU, and checks that prefill is shared and kept.
 
 use izar_common::chat::{JobEvent, TokenId};
+use izar_common::wire::work::JobStage;
 
 use crate::batch::BatchScheduler;
 use crate::sampler::{GrammarMaskService, SampledToken};
@@ -120,6 +121,13 @@ impl Worker {
         }
     }
 
+    /// The jobs that are reported as waiting, and so would move to another worker.
+    fn movable_jobs(&self) -> Vec<u64> {
+        let progress = self.scheduler.job_progress().into_iter();
+        let waiting = progress.filter(|job| job.stage == JobStage::Waiting);
+        waiting.map(|job| job.job_id).collect()
+    }
+
     fn run_steps(&mut self, count: usize) {
         for _ in 0..count {
             self.step();
@@ -235,6 +243,49 @@ fn a_short_question_overtakes_a_prompt_that_waits_for_blocks_or_for_a_prefix() {
         assert_eq!(worker.step(), [(first, 0, 492), (short, 0, 20)]);
         assert_eq!(worker.scheduler.load().waiting, 1);
     }
+}
+
+#[test]
+fn questions_about_a_document_that_is_being_read_never_move() {
+    // With 4,077 tokens, the last step of the first prompt reads only one token.
+    for document_tokens in [100, 1000, 4077, 4096] {
+        for mut worker in [Worker::new(SMALL_MODEL), Worker::with_checkpoints()] {
+            for question in 10..16 {
+                let prompt = [vec![5; document_tokens], vec![question; 20]].concat();
+                worker.submit(&prompt, &[], 2);
+            }
+            while worker.done.len() < 6 {
+                assert_eq!(worker.movable_jobs(), [0; 0], "{document_tokens}");
+                let step = worker.scheduler.schedule().unwrap();
+                assert_eq!(worker.movable_jobs(), [0; 0], "{document_tokens}");
+                worker.finish(&step);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_job_that_arrives_during_a_step_moves_only_if_the_next_has_no_room() {
+    for (max_batch, blocks, is_movable) in [(32, 4096, false), (1, 4096, true), (32, 260, true)] {
+        let mut worker = Worker::with_capacity(SMALL_MODEL, max_batch, blocks);
+        worker.ask(4000, 1);
+        let step = worker.scheduler.schedule().unwrap();
+        let late = worker.ask(2000, 1);
+        worker.finish(&step);
+        assert_eq!(worker.movable_jobs(), [0; 0]);
+        worker.step();
+        assert_eq!(worker.movable_jobs().contains(&late), is_movable);
+    }
+}
+
+#[test]
+fn a_job_behind_a_full_batch_moves_although_steps_are_scheduled_ahead() {
+    let mut worker = Worker::with_capacity(SMALL_MODEL, 1, 4096);
+    worker.start_reader(false);
+    worker.scheduler.schedule().unwrap();
+    let late = worker.ask(20, 1);
+    worker.scheduler.schedule_ahead().unwrap();
+    assert_eq!(worker.movable_jobs(), [late]);
 }
 
 #[test]
