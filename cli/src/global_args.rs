@@ -98,11 +98,13 @@ impl GlobalArgs {
             let key = self.key.clone().or_else(|| env_var("IZAR_KEY"));
             return AdminClient::remote(address, key, ca.unwrap_or_else(system_ca));
         }
-        let socket = self
-            .socket
-            .clone()
-            .or_else(|| std::env::var_os("IZAR_SOCKET").map(PathBuf::from));
+        let socket = self.named_socket();
         AdminClient::new(socket.unwrap_or_else(|| default_socket.to_owned()))
+    }
+
+    /// The admin socket that the user has chosen.
+    pub fn named_socket(&self) -> Option<PathBuf> {
+        (self.socket.clone()).or_else(|| std::env::var_os("IZAR_SOCKET").map(PathBuf::from))
     }
 
     /// The URL of the controller, unless a socket is used.

@@ -79,6 +79,25 @@ class Several(Trial):
             second.wait(HANG_LIMIT_S)
             self.assertIn("of-the-first", self.izar("tenants", "list"))
 
+    def test_a_socket_chooses_the_cluster_for_a_chat(self):
+        self.start()
+        key = json.loads(self.izar("--json", "keys", "create"))["key"]
+        ready = self.folder / "second.json"
+        line = [*self.line[:-1], self.folder / "second", "--ready-file", ready]
+        second = self.enterContext(subprocess.Popen(line, env=self.variables, stdout=subprocess.DEVNULL))
+        self.addCleanup(second.send_signal, signal.SIGINT)
+        until(ready.exists)
+
+        def chat(socket):
+            line = [IZAR, "--socket", socket, "chat", "--key", key, "--once", "hi"]
+            options = {"capture_output": True, "text": True, "timeout": HANG_LIMIT_S}
+            return subprocess.run(line, env=self.variables, cwd=self.folder, **options)
+
+        own = chat("d/c1/admin.sock")
+        self.assertEqual(own.returncode, 0, own.stderr)
+        self.assertNotIn("admin socket", own.stderr)
+        self.assertRegex(chat("other.sock").stderr, r"(?s)cannot use the admin socket.*\(401\)")
+
 
 class Listening(Trial):
     def test_a_kept_folder_is_served_under_each_host_in_turn(self):

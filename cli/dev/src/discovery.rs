@@ -16,7 +16,7 @@ use std::time::UNIX_EPOCH;
 use anyhow::Context;
 use tempfile::NamedTempFile;
 
-use crate::ready_file::{DevClusterProcess, ReadyFile};
+use crate::ready_file::ReadyFile;
 
 /// The start of a registration's file name. The time of the registration follows.
 const REGISTRATION_PREFIX: &str = "izar-dev.";
@@ -42,7 +42,8 @@ fn registry_folder() -> anyhow::Result<PathBuf> {
 
 /// Makes the cluster with this ready file the one that other commands find, until the result is dropped.
 pub(crate) fn register(ready_file: &Path) -> anyhow::Result<NamedTempFile> {
-    register_in(&registry_folder()?, ready_file)
+    let folder = registry_folder()?;
+    register_in(&folder, ready_file).with_context(|| format!("write to {}", folder.display()))
 }
 
 fn register_in(folder: &Path, ready_file: &Path) -> anyhow::Result<NamedTempFile> {
@@ -64,7 +65,7 @@ struct Registration {
     is_running: bool,
 }
 
-fn registrations(folder: &Path) -> io::Result<impl Iterator<Item = Registration>> {
+fn registrations(folder: &Path) -> io::Result<impl Iterator<Item = Registration> + use<>> {
     Ok(std::fs::read_dir(folder)?.filter_map(|entry| {
         let path = entry.ok()?.path();
         let name = path.file_name()?.to_str()?;
@@ -80,9 +81,14 @@ fn registrations(folder: &Path) -> io::Result<impl Iterator<Item = Registration>
     }))
 }
 
+fn running_in(folder: &Path) -> impl Iterator<Item = Registration> + use<> {
+    let all = registrations(folder).into_iter().flatten();
+    all.filter(|registration| registration.is_running)
+}
+
 fn newest_ready_file(folder: &Path) -> Option<PathBuf> {
-    let running = (registrations(folder).ok()?).filter(|registration| registration.is_running);
-    Some(running.max_by(|a, b| a.path.cmp(&b.path))?.ready_file)
+    let newest = running_in(folder).max_by(|a, b| a.path.cmp(&b.path))?;
+    Some(newest.ready_file)
 }
 
 /// The running cluster, if there is one.
@@ -91,12 +97,14 @@ pub fn find_running_cluster() -> Option<ReadyFile> {
     first_answering_socket(&ready).is_some().then_some(ready)
 }
 
-/// The running cluster, if this is the admin socket of one of its controllers.
+/// The running cluster that has a controller with this admin socket.
 pub fn find_cluster_at(socket: &Path) -> Option<ReadyFile> {
-    read_registered().filter(|ready| {
-        let mut processes = ready.processes.iter();
-        processes.any(|process| process.admin_socket.as_deref() == Some(socket))
-    })
+    let socket = socket.canonicalize().ok()?;
+    running_in(&registry_folder().ok()?)
+        .filter_map(|registration| ReadyFile::read(&registration.ready_file).ok())
+        .find(|ready| {
+            admin_sockets(ready).any(|own| own.canonicalize().is_ok_and(|own| own == socket))
+        })
 }
 
 /// The admin socket of the running cluster's first controller that answers.
@@ -109,13 +117,13 @@ fn read_registered() -> Option<ReadyFile> {
 }
 
 fn first_answering_socket(ready: &ReadyFile) -> Option<PathBuf> {
-    let mut sockets = ready
-        .processes
-        .iter()
-        .filter_map(|DevClusterProcess { admin_socket, .. }| admin_socket.as_ref());
-    sockets
+    admin_sockets(ready)
         .find(|socket| UnixStream::connect(socket).is_ok())
         .cloned()
+}
+
+fn admin_sockets(ready: &ReadyFile) -> impl Iterator<Item = &PathBuf> {
+    (ready.processes.iter()).filter_map(|process| process.admin_socket.as_ref())
 }
 
 #[cfg(test)]

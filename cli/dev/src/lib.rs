@@ -376,6 +376,7 @@ async fn serve(
     // A script may run its first command as soon as the ready file appears.
     let _registration = discovery::register(&file).inspect_err(|error| {
         eprintln!("izar: other commands cannot find this cluster by themselves: {error:#}");
+        eprintln!("izar: set XDG_RUNTIME_DIR to a folder that you can write to, and start again");
     });
     let on_first_write = |ready: &ReadyFile| {
         let mut sharing = String::new();

@@ -101,8 +101,10 @@ pub fn verify(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::
 
 fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
-    let bundle: AuditProofBundle =
-        read().with_context(|| format!("read the proof {}", path.display()))?;
+    let bundle: AuditProofBundle = read().with_context(|| {
+        let path = path.display();
+        format!("{path} is neither the folder of an export nor a proof")
+    })?;
     ensure!(
         !bundle.proofs.is_empty(),
         "{} proves nothing",

@@ -137,6 +137,21 @@ fn warn_of_empty_key() {
     }
 }
 
+/// The `izar dev` cluster that the user's socket belongs to, or else the newest.
+fn find_dev_cluster(globals: &GlobalArgs) -> Option<ReadyFile> {
+    let Some(socket) = globals.named_socket() else {
+        return discovery::find_running_cluster();
+    };
+    discovery::find_cluster_at(&socket).or_else(|| {
+        let newest = discovery::find_running_cluster()?;
+        eprintln!(
+            "warning: this command cannot use the admin socket, so it calls izar dev at {}; --endpoint names another API",
+            newest.endpoint
+        );
+        Some(newest)
+    })
+}
+
 impl ApiConnectionArgs {
     /// Returns the endpoints and the key. Flags take precedence over environment variables, and
     /// these over the ready file.
@@ -155,7 +170,7 @@ impl ApiConnectionArgs {
         let ready = match file {
             Some(file) => Some(ReadyFile::read(&file)?),
             None if explicit_endpoint.is_some() => None,
-            None => discovery::find_running_cluster(),
+            None => find_dev_cluster(globals),
         };
         let from_file = |field: fn(&ReadyFile) -> String| ready.as_ref().map(field);
         let endpoint = explicit_endpoint
@@ -216,7 +231,7 @@ pub fn default_model(list: &Value) -> anyhow::Result<String> {
     let ready = models.find(|model| model["ready"] == true);
     let first = ready.unwrap_or(&list["data"][0])["id"]
         .as_str()
-        .context("no model is deployed yet")?;
+        .context("no model is deployed yet, or this key may use none of them")?;
     Ok(first.to_owned())
 }
 
