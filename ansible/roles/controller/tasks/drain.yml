@@ -15,7 +15,8 @@
       ansible.builtin.command: izar --json requests list
       register: controller_left
       changed_when: false
-      until: (controller_left.stdout | from_json).requests == [] if controller_left.rc == 0 else controller_drained.rc != 0
+      # ansible-core 2.14 needs the outer parentheses.
+      until: ((controller_left.stdout | from_json).requests == [] if controller_left.rc == 0 else controller_drained.rc != 0)
       retries: "{{ controller_drain_grace_s | default(60) if controller_drain_s is none else controller_drain_s }}"
       delay: 1
   rescue:
