@@ -4,6 +4,7 @@ import pathlib
 import re
 import unittest
 
+import jinja2
 import yaml
 
 ANSIBLE = pathlib.Path(__file__).resolve().parents[3] / "ansible"
@@ -64,3 +65,12 @@ class Portability(unittest.TestCase):
             for file, task in having(keyword):
                 with self.subTest(file=file, task=task.get("name")):
                     self.assertIsNone(unconverted.search(str(task[keyword])), "add `| bool`")
+
+    def test_every_condition_can_follow_an_if(self):
+        """2.14 puts it there, so `a if b else c` needs parentheses."""
+        for keyword in CONDITIONS:
+            for file, task in having(keyword):
+                conditions = task[keyword] if isinstance(task[keyword], list) else [task[keyword]]
+                for condition in conditions:
+                    with self.subTest(file=file, condition=condition):
+                        jinja2.Environment().parse(f"{{% if {condition} %}}{{% endif %}}")
