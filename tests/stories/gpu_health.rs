@@ -334,6 +334,31 @@ fn controllers_know_which_gpus_share_nvlink() {
 }
 
 #[test]
+fn nvlink_errors_count_after_an_inactive_link() {
+    let _machine = izar_tests::shared();
+    let mut site = Site::new(1, false);
+    site.start_controllers();
+    // Link 1 is inactive, and the driver knows nothing of links 2 to 16.
+    let scenario = "gpus 1\ngpu0 link 0 0\ngpu0 link 1 off\ngpu0 link 17 0";
+    let server = Server::start(&mut site, "a1", scenario, "");
+    wait_state(&site, "a1", 0, "healthy");
+
+    // The errors must keep coming, because they count only for 10 s.
+    let mut errors = 0_u64;
+    until("the errors of the last link to count", || {
+        errors += 2_000;
+        server.say(&format!("gpu0 link 17 {errors}"));
+        let state = state(&site, "a1", 0);
+        ensure!(
+            state.starts_with("degraded") && state.contains("checksum errors on NVLink"),
+            "the GPU is {state}"
+        );
+        Ok(())
+    });
+    site.finish(&[WORSE]);
+}
+
+#[test]
 fn errors_of_the_gpu_fence_its_workers_but_those_of_programs_do_not() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(1, false);

@@ -12,6 +12,9 @@ use super::counters::{GpuCounterBaseline, SlidingWindowCounter};
 use super::limits::{self, GpuHealthLimits};
 use super::xid::{self, XidCategory};
 
+/// `NVML_NVLINK_MAX_LINKS` in NVIDIA's header.
+pub const MAX_NVLINKS_PER_GPU: usize = 18;
+
 /// One reading of one GPU. Values that the driver does not know are `None`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GpuReading {
@@ -27,8 +30,8 @@ pub struct GpuReading {
     pub corrected_errors: Option<u64>,
     pub uncorrected_errors: Option<u64>,
     pub pcie_replays: Option<u64>,
-    /// The sum of checksum errors over all its links.
-    pub nvlink_crc_errors: Option<u64>,
+    /// The checksum errors of each active link.
+    pub nvlink_crc_errors: [Option<u64>; MAX_NVLINKS_PER_GPU],
     /// The hardware is throttling itself.
     pub is_throttled: Option<bool>,
     pub remap_pending: Option<bool>,
@@ -99,7 +102,8 @@ pub struct GpuFaultHistory {
     corrected_errors: GpuCounterBaseline,
     uncorrected_errors: GpuCounterBaseline,
     pcie_replays: GpuCounterBaseline,
-    nvlink_errors: GpuCounterBaseline,
+    /// One for each link, because a sum would jump by all the old errors of a link that becomes active again.
+    nvlink_errors: [GpuCounterBaseline; MAX_NVLINKS_PER_GPU],
     recent_corrected_errors: SlidingWindowCounter,
     recent_pcie_replays: SlidingWindowCounter,
     recent_nvlink_errors: SlidingWindowCounter,
@@ -138,7 +142,7 @@ impl GpuFaultHistory {
             corrected_errors: GpuCounterBaseline::default(),
             uncorrected_errors: GpuCounterBaseline::default(),
             pcie_replays: GpuCounterBaseline::default(),
-            nvlink_errors: GpuCounterBaseline::default(),
+            nvlink_errors: std::array::from_fn(|_| GpuCounterBaseline::default()),
             recent_corrected_errors: SlidingWindowCounter::new(limits.corrected_errors()),
             recent_pcie_replays: SlidingWindowCounter::new(limits.pcie_replays()),
             recent_nvlink_errors: SlidingWindowCounter::new(limits.nvlink_errors()),
@@ -272,10 +276,13 @@ impl GpuFaultHistory {
         if let Some(count) = self.recent_pcie_replays.total_at_threshold(now_ms) {
             soft(format!("{count} replays on the PCI bus within a minute"));
         }
-        self.recent_nvlink_errors.add(
-            now_ms,
-            self.nvlink_errors.advance(reading.nvlink_crc_errors),
-        );
+        let new_nvlink_errors = self
+            .nvlink_errors
+            .iter_mut()
+            .zip(reading.nvlink_crc_errors)
+            .map(|(baseline, errors)| baseline.advance(errors))
+            .fold(0_u64, u64::saturating_add);
+        self.recent_nvlink_errors.add(now_ms, new_nvlink_errors);
         if let Some(count) = self.recent_nvlink_errors.total_at_threshold(now_ms) {
             soft(format!("{count} checksum errors on NVLink within 10 s"));
         }
@@ -722,10 +729,32 @@ mod tests {
         );
         check(
             &|s| GpuReading {
-                nvlink_crc_errors: Some(s * 150),
+                nvlink_crc_errors: [Some(s * 10); MAX_NVLINKS_PER_GPU],
                 ..GpuReading::default()
             },
             "checksum errors",
+        );
+    }
+
+    #[test]
+    fn the_old_errors_of_a_link_that_returns_do_not_count() {
+        let reading = |errors: Option<u64>| {
+            let mut nvlink_crc_errors = [Some(0); MAX_NVLINKS_PER_GPU];
+            nvlink_crc_errors[3] = errors;
+            GpuReading {
+                nvlink_crc_errors,
+                ..GpuReading::default()
+            }
+        };
+        let mut history = GpuFaultHistory::default();
+        assert_eq!(history.evaluate_reading(&reading(Some(50_000)), 0), []);
+        assert_eq!(history.evaluate_reading(&reading(None), 1_000), []);
+        assert_eq!(history.evaluate_reading(&reading(Some(50_000)), 2_000), []);
+
+        let found = history.evaluate_reading(&reading(Some(52_000)), 3_000);
+        assert!(
+            matches!(soft(&found)[..], [reason] if reason.starts_with("2000 checksum errors")),
+            "{found:?}"
         );
     }
 

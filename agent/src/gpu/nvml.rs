@@ -20,7 +20,7 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::fault_rules::GpuReading;
+use super::fault_rules::{GpuReading, MAX_NVLINKS_PER_GPU};
 
 /// NVIDIA's file name, which the dynamic linker resolves.
 const NVML_LIBRARY_NAME: &str = "libnvidia-ml.so.1";
@@ -29,8 +29,6 @@ const NVML_LIBRARY_NAME: &str = "libnvidia-ml.so.1";
 const NVML_FIELD_REMAP_PENDING: u32 = 144;
 const NVML_FIELD_REMAP_FAILED: u32 = 145;
 const NVML_FIELD_RECOVERY_ACTION: u32 = 230;
-
-const MAX_NVLINKS_PER_GPU: u32 = 18;
 
 /// Reads all GPUs through the open library.
 pub struct NvmlReader {
@@ -284,19 +282,20 @@ fn read_device(device: &Device<'_>, is_ours: &impl Fn(u32) -> bool) -> GpuReadin
     }
 }
 
-/// Sums the checksum errors of all links; `None` without links.
-fn nvlink_crc_errors(device: &Device<'_>, builder: &mut GpuReadingBuilder) -> Option<u64> {
-    let mut total = None;
-    for link in 0..MAX_NVLINKS_PER_GPU {
-        let link = device.link_wrapper_for(link);
+/// Reads the checksum errors of each link; `None` for one that is inactive or does not exist.
+///
+/// Active links need not be consecutive: an H100 for PCIe has links 4 and 5 off by design, and any link can fail.
+fn nvlink_crc_errors(
+    device: &Device<'_>,
+    builder: &mut GpuReadingBuilder,
+) -> [Option<u64>; MAX_NVLINKS_PER_GPU] {
+    std::array::from_fn(|index| {
+        let link = device.link_wrapper_for(index as u32);
         if builder.value_of(link.is_active()) != Some(true) {
-            break;
+            return None;
         }
-        if let Some(errors) = builder.value_of(link.error_counter(ErrorCounter::DlCrcFlit)) {
-            total = Some(total.unwrap_or(0_u64).saturating_add(errors));
-        }
-    }
-    total
+        builder.value_of(link.error_counter(ErrorCounter::DlCrcFlit))
+    })
 }
 
 /// Reads the values of fields; `None` for each that the driver does not know.

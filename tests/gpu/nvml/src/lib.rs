@@ -270,6 +270,33 @@ pub unsafe extern "C" fn nvmlDeviceGetP2PStatus(
 /// # Safety
 /// As NVML documents: `out` may be written.
 #[unsafe(no_mangle)]
+pub unsafe extern "C" fn nvmlDeviceGetNvLinkState(
+    device: nvmlDevice_t,
+    link: c_uint,
+    out: *mut c_uint,
+) -> Code {
+    let name = format!("link {link} state");
+    // SAFETY: the caller's promise.
+    unsafe { number_of(device, &name, None, out, |value| value as c_uint) }
+}
+
+/// # Safety
+/// As NVML documents: `out` may be written.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn nvmlDeviceGetNvLinkErrorCounter(
+    device: nvmlDevice_t,
+    link: c_uint,
+    _counter: c_uint,
+    out: *mut c_ulonglong,
+) -> Code {
+    let name = format!("link {link} errors");
+    // SAFETY: the caller's promise.
+    unsafe { number_of(device, &name, None, out, |value| value) }
+}
+
+/// # Safety
+/// As NVML documents: `out` may be written.
+#[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetTemperature(
     device: nvmlDevice_t,
     _sensor: c_uint,

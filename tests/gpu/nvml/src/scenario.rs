@@ -11,6 +11,8 @@
 //! gpu0 temperature 91         any value of the library: temperature, power, utilization, used, total,
 //!                             corrected, uncorrected, replays, slowdown, ecc, persistence, process, field 230
 //! gpu0 nvlink 1               NVLink connects the GPUs that have the same number here
+//! gpu0 link 6 250             its link 6 is active, and has had 250 checksum errors; a link that no line names does not exist
+//! gpu0 link 4 off             its link 4 is inactive
 //! gpu0 temperature none       the driver does not know the value
 //! gpu1 lost                   it fell off the bus; `gpu1 found` ends that
 //! at 3s gpu1 xid 79           an event
@@ -121,6 +123,11 @@ impl Now {
                     ["xid", code] => self.events.push((gpu, Event::Xid(code.parse().ok()?))),
                     ["double_bit"] => self.events.push((gpu, Event::DoubleBit)),
                     ["field", id, value] => self.number(gpu, format!("field {id}"), value)?,
+                    ["link", link, "off"] => self.number(gpu, format!("link {link} state"), "0")?,
+                    ["link", link, errors] => {
+                        self.number(gpu, format!("link {link} state"), "1")?;
+                        self.number(gpu, format!("link {link} errors"), errors)?;
+                    }
                     [name, value] => self.number(gpu, name.to_owned(), value)?,
                     _ => return None,
                 }
