@@ -18,5 +18,8 @@ pub const FEATURE_LEVEL_4: u16 = 4;
 /// Version 0.5.0.
 pub const FEATURE_LEVEL_5: u16 = 5;
 
+/// Version 0.6.0.
+pub const FEATURE_LEVEL_6: u16 = 6;
+
 /// The highest level that this program knows.
-pub const NEWEST_FEATURE_LEVEL: u16 = FEATURE_LEVEL_5;
+pub const NEWEST_FEATURE_LEVEL: u16 = FEATURE_LEVEL_6;
