@@ -50,7 +50,7 @@ RUN containers/compile --features izar-agent/cuda
 
 # The agent compiles its kernels when a worker starts, so it needs NVRTC and the headers (docs/gpu-setup.md).
 FROM ${BASE} AS cuda-libraries
-# 12.9 needs driver 575; 12.2 works from 535 on.
+# 12.9 needs driver 575, and 12.8 needs 570. 12.2 works from 535 on, but not with Blackwell.
 ARG CUDA=12.9
 COPY ansible/roles/gpu/files/ /pins/
 RUN apt-get update \

@@ -92,6 +92,14 @@ class Scripts(unittest.TestCase):
         self.assertRegex(persistence, "^warning persistence mode is off for GPU 0,1: ")
         self.assertRegex(ecc, "^warning ECC is off for GPU 1, .*`nvidia-smi -i 1 -e 1`")
 
+    def test_the_survey_names_the_capability_of_each_card_that_answers(self):
+        self.program("cat", "echo 570.1")
+        self.program("systemctl", "true")
+        self.program("nvidia-smi", "case $1 in *compute_cap) printf '8.9\n[GPU requires reset]\n12.0\n';; esac")
+        status, said = self.call("bash", SCRIPTS / "survey", "3")
+        self.assertEqual(status, 0, said)
+        self.assertEqual([line for line in said if "capability" in line], ["capability 8.9", "capability 12.0"])
+
     def test_only_whole_wheels_for_the_server_s_processor_are_installed(self):
         wheel = self.folder / "nvidia_nccl_cu12-2.0-py3-none-manylinux1_x86_64.whl"
         with zipfile.ZipFile(wheel, "w") as archive:

@@ -606,6 +606,25 @@ class Playbooks(unittest.TestCase):
         self.assertIn("99 GPUs are expected; the driver and /dev have cards", said)
         self.assertIn("the release has no CUDA", said)
 
+    def test_a_server_gets_an_nvrtc_that_its_driver_accepts_and_that_knows_its_gpus(self):
+        surveys = {
+            "a100": ("12.2", "driver 535.183.01", "capability 8.0"),
+            "h100": ("12.2", "driver 570.86.15", "capability 9.0"),
+            "b200": ("12.8", "driver 570.86.15", "capability 10.0"),
+            "mixed": ("12.8", "driver 570.86.15", "capability 8.9", "capability 12.0"),
+            "newer": ("12.9", "driver 575.51.03", "capability 12.0"),
+            "v100": ("12.9", "driver 580.65.06", "capability 7.0"),
+            "silent-b200": ("12.8", "driver 570.86.15", "has /opt/izar/cuda-12.8-0123abcd"),
+            "silent-h100": ("12.2", "driver 570.86.15", "has /opt/izar/cuda-12.2-0123abcd"),
+        }
+        agents = {name: {"wanted": f"cuda-{cuda}", "said": "\n".join(lines)} for name, (cuda, *lines) in surveys.items()}
+        survey = {"ansible.builtin.set_fact": {"gpu_found": {"stdout": "{{ said }}"}}}
+        check = {"ansible.builtin.assert": {"that": "gpu_cuda == wanted"}}
+        status, said = self.role(inventory({"c1": {}}, agents), "agents", survey, check, roles=["gpu"])
+        self.assertEqual(status, 0, said)
+        pins = {file.stem for file in (ANSIBLE / "roles/gpu/files").glob("cuda-*.txt")}
+        self.assertEqual(pins, {agent["wanted"] for agent in agents.values()})
+
     def test_missing_certificates_of_a_new_ca_are_reported(self):
         look = {"ansible.builtin.include_role": {"name": "pki", "tasks_from": "preflight"}}
         (self.folder / "ca.pem").write_text("")
