@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[1]
 ENTRIES = read_entries(ROOT / INPUTS)
 PIECES = {name for name in ENTRIES if not name.startswith("@")}
 # The tests of kernels that start no cluster.
-PARTS = "bench clippy counts cuda full-size kernels machine-code pairs refusals registers simulator sparse"
+PARTS = "clippy counts cuda full-size kernels machine-code pairs refusals registers simulator sparse"
 KERNELS = {"memory", *(f"gpu/{part}" for part in PARTS.split())}
 
 

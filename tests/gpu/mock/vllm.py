@@ -1,73 +1,103 @@
-"""Stands in for vLLM in test_bench.py. It computes nothing, and moves a clock of its own as MOCK_SECONDS says.
+"""Stands in for vLLM 0.26 in test_kit.py. It computes nothing, and moves a clock of its own.
 
-Those are the seconds for a prompt token and for a step. With top-p, a step takes twice as long.
+A prompt token takes 1 ms and a step 10 ms, or twice that in the batch-invariant mode. Like vLLM, it refuses requests
+that exceed its context, and names its outputs by the caller's ids, although `add_request` returns another.
 """
 
-import json
 import os
-import sys
 import time
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 __version__ = "0.mock"
-SamplingParams = SimpleNamespace
 Prompt = dict[str, list[int]]
+
+SLOWNESS = 1 + int(os.environ.get("VLLM_BATCH_INVARIANT", "0"))
+PROMPT_TOKEN_S = 0.001 * SLOWNESS
+STEP_S = 0.01 * SLOWNESS
+
+
+@dataclass(kw_only=True)
+class SamplingParams:
+    temperature: float = 1.0
+    max_tokens: int = 16
+    ignore_eos: bool = False
+    detokenize: bool = True
+    prompt_logprobs: int | None = None
+
+
+@dataclass
+class Request:
+    prompt_tokens: int
+    max_tokens: int
+    generated: int = 0
 
 
 class LLM:
     def __init__(
-        self, model: str, max_model_len: int, tensor_parallel_size: int, max_num_seqs: int, **more: object
+        self,
+        model: str,
+        *,
+        skip_tokenizer_init: bool,
+        enable_prefix_caching: bool,
+        max_model_len: int,
+        max_num_seqs: int,
+        max_num_batched_tokens: int,
+        kv_cache_memory_bytes: int,
+        gpu_memory_utilization: float,
     ) -> None:
-        assert os.path.isdir(model) and more["enable_prefix_caching"] is False
-        print(f"[{tensor_parallel_size} of the cards {os.environ['CUDA_VISIBLE_DEVICES']}]", file=sys.stderr)
-        self.llm_engine = Engine(max_model_len, max_num_seqs)
-        self.shapes: set[tuple[int, int, float]] = set()
+        assert os.path.exists(f"{model}/config.json") and not enable_prefix_caching
+        assert max_num_seqs <= max_num_batched_tokens and 0 < gpu_memory_utilization <= 1
+        self.llm_engine = LLMEngine(max_model_len, max_num_seqs)
         time.perf_counter = lambda: self.llm_engine.now
 
-    def generate(self, prompts: list[Prompt], sampling: SimpleNamespace, use_tqdm: bool) -> None:
-        engine = self.llm_engine
-        assert not use_tqdm and not engine.requests
-        tokens = sum(engine.check(prompt, sampling) for prompt in prompts)
-        step_s = engine.step_s * (2 if sampling.top_p < 1 else 1)
-        shape = (tokens, sampling.max_tokens, sampling.top_p)
-        # Like a real engine, it is slow the first time.
-        slowness = 1 if shape in self.shapes else 10
-        self.shapes.add(shape)
-        engine.now += slowness * (tokens * engine.token_s + (sampling.max_tokens - 1) * step_s)
+    def generate(self, prompts: list[Prompt], sampling: SamplingParams, *, use_tqdm: bool) -> list[SimpleNamespace]:
+        """Only scores prompts. Every token has a log-probability of -1."""
+        assert sampling.prompt_logprobs == 0 and not self.llm_engine.requests
+        outputs = []
+        for prompt in prompts:
+            self.llm_engine.check(prompt, sampling)
+            scores = [{token: SimpleNamespace(logprob=-1.0)} for token in prompt["prompt_token_ids"][1:]]
+            outputs.append(SimpleNamespace(prompt_logprobs=[None, *scores]))
+        return outputs
 
 
-class Engine:
-    """Each step computes one token of each prompt, and of each answer."""
-
-    def __init__(self, context: int, places: int) -> None:
-        self.context, self.places = context, places
-        self.token_s, self.step_s = json.loads(os.environ["MOCK_SECONDS"])
+class LLMEngine:
+    def __init__(self, context: int, max_sequences: int) -> None:
+        self.context = context
+        self.max_sequences = max_sequences
         self.now = 0.0
-        self.requests: dict[str, SimpleNamespace] = {}
+        self.requests: dict[str, Request] = {}
 
-    def check(self, prompt: Prompt, sampling: SimpleNamespace) -> int:
-        """Returns the prompt's length."""
-        length = len(prompt["prompt_token_ids"])
-        assert sampling.ignore_eos and (sampling.temperature > 0) == (sampling.top_p < 1)
-        assert length + sampling.max_tokens <= self.context
-        return length
+    def check(self, prompt: Prompt, sampling: SamplingParams) -> None:
+        assert not sampling.detokenize, "there is no tokenizer"
+        assert len(prompt["prompt_token_ids"]) + sampling.max_tokens <= self.context
 
-    def add_request(self, request_id: str, prompt: Prompt, sampling: SimpleNamespace) -> None:
-        assert request_id not in self.requests and len(self.requests) < self.places
-        self.requests[request_id] = SimpleNamespace(unread=self.check(prompt, sampling), left=sampling.max_tokens)
+    def add_request(self, request_id: str, prompt: Prompt, params: SamplingParams) -> str:
+        self.check(prompt, params)
+        assert params.ignore_eos and params.temperature == 0
+        assert request_id not in self.requests and len(self.requests) < self.max_sequences
+        self.requests[request_id] = Request(len(prompt["prompt_token_ids"]), params.max_tokens)
+        return f"{request_id}-internal"
 
     def abort_request(self, request_ids: list[str]) -> None:
         for request_id in request_ids:
             self.requests.pop(request_id, None)
 
+    def has_unfinished_requests(self) -> bool:
+        return bool(self.requests)
+
     def step(self) -> list[SimpleNamespace]:
+        """Computes all new prompts, or else decodes. Each output has all tokens of its request so far."""
         assert self.requests, "a real engine would wait for ever"
-        self.now += self.step_s + self.token_s * sum(own.unread > 0 for own in self.requests.values())
+        prompt_tokens = sum(request.prompt_tokens for request in self.requests.values() if not request.generated)
+        self.now += prompt_tokens * PROMPT_TOKEN_S or STEP_S
         outputs = []
-        for request_id, own in self.requests.items():
-            own.unread = max(own.unread - 1, 0)
-            if not own.unread:
-                own.left -= 1
-                outputs.append(SimpleNamespace(request_id=request_id, outputs=[SimpleNamespace(token_ids=[0])]))
-        self.requests = {request_id: own for request_id, own in self.requests.items() if own.left}
+        for request_id, request in list(self.requests.items()):
+            request.generated += 1
+            finished = request.generated == request.max_tokens
+            completion = SimpleNamespace(token_ids=[0] * request.generated)
+            outputs.append(SimpleNamespace(request_id=request_id, outputs=[completion], finished=finished))
+            if finished:
+                del self.requests[request_id]
         return outputs
