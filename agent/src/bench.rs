@@ -10,6 +10,8 @@ pub mod embeddings;
 pub mod engine;
 pub mod forwarding;
 pub mod interference;
+#[cfg(feature = "cuda-tests")]
+mod kernels;
 mod ledger;
 pub mod local;
 pub mod logits;
@@ -27,6 +29,9 @@ pub enum BenchCommand {
     Engine(engine::EngineBenchArgs),
     /// Measure how many texts the engine embeds in a second
     Embeddings(embeddings::EmbeddingBenchArgs),
+    /// Time variants of the GPU's kernels at the shapes of real models, and compare their bits
+    #[cfg(feature = "cuda-tests")]
+    Kernels(kernels::KernelBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
     Quality(forwarding::ForwardedBenchArgs),
     #[command(hide = true, disable_help_flag = true)]
@@ -38,6 +43,8 @@ pub enum BenchCommand {
 /// Runs a measurement and prints the result.
 pub fn run(command: BenchCommand) -> anyhow::Result<()> {
     match command {
+        #[cfg(feature = "cuda-tests")]
+        BenchCommand::Kernels(options) => kernels::run(&options),
         BenchCommand::Quality(options) => forwarding::run("quality", options),
         BenchCommand::Greedy(options) => forwarding::run("greedy", options),
         BenchCommand::Urgent(options) => forwarding::run("urgent", options),

@@ -3,8 +3,8 @@
 //! Only builds with the feature `cuda` or `wgpu` have them. `wgpu` runs the same kernels through
 //! Vulkan, which lets Mesa's lavapipe test them without a GPU.
 //!
-//! CubeCL calls a warp a *plane*, a thread block a *cube*, and a thread a *unit*. Activations and accumulators are f32.
-//! Our kernels are batch-invariant: each adds in an order that depends only on the row itself, so a row has the same
+//! CubeCL calls a warp a *plane*, a thread block a *cube*, and a thread a *unit*. Our portable kernels compute in f32.
+//! All kernels are batch-invariant: each adds in an order that depends only on the row itself, so a row has the same
 //! bits in any batch. On NVIDIA's GPUs, `tensor_cores` takes over the matmuls and the attention.
 //!
 //! CubeCL's autotuning stays off, because it might choose a different algorithm at every start.
@@ -38,8 +38,12 @@ mod gates;
 mod gpu;
 #[cfg(feature = "gpu")]
 mod inputs;
+#[cfg(feature = "cuda-tests")]
+pub mod kernel_bench;
 #[cfg(feature = "gpu")]
 mod kv_cache;
+#[cfg(feature = "gpu")]
+mod latent;
 pub mod launch_errors;
 #[cfg(feature = "gpu")]
 mod linear;
@@ -87,6 +91,8 @@ use izar_common::wire::agent::{ComputeDevice, CudaInventory};
 use crate::AllReduce;
 
 pub use environment::set_environment;
+#[cfg(feature = "gpu")]
+pub(crate) use tensor_cores::CastInputs;
 #[cfg(feature = "gpu")]
 pub use {
     self::nccl::NcclCommunicator,
@@ -151,6 +157,18 @@ pub enum Error {
         driver: String,
         compiler: String,
     },
+    #[error(
+        "device cuda:{index}: {name} has compute capability {capability}, which NVRTC {compiler} does not know: {remedy}"
+    )]
+    UnknownArchitecture {
+        index: u16,
+        name: String,
+        capability: String,
+        compiler: String,
+        remedy: String,
+    },
+    #[error("IZAR_KERNELS: {0}")]
+    KernelFolder(String),
     #[error(
         "split: libnccl.so cannot be loaded, which connects the cards: install NCCL (PyPI has it as \
          nvidia-nccl-cu12), link libnccl.so to its libnccl.so.2, and name the folder in LD_LIBRARY_PATH"

@@ -116,6 +116,7 @@ impl MoeLayer {
             }
             #[cfg(feature = "gpu")]
             RoutedExperts::Gpu(experts) => {
+                experts.prepare_input(&x);
                 let sum = experts.forward_add_residual(
                     x.clone(),
                     self.router.forward(x.clone()),
@@ -165,6 +166,7 @@ impl MoeLayer {
         let RoutedExperts::Gpu(experts) = &self.routed else {
             unreachable!("a model has experts of its own backend")
         };
+        experts.prepare_input(&x);
         let shared = match &self.shared {
             Some(shared) => shared.forward(ops, x.clone()),
             None => self.router.on_gpu().gpu().zeros(x.rows.dims()),

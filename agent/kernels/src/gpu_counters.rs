@@ -14,6 +14,7 @@ use serde::Serialize;
 
 static TOTAL_GPU_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
 static LAST_STEP_GPU_COUNTERS: Mutex<Option<GpuCounters>> = Mutex::new(None);
+static LAST_LAUNCHED_KERNEL: Mutex<Option<&str>> = Mutex::new(None);
 
 thread_local!(static IS_THREAD_EXCLUDED_FROM_LEDGER: Cell<bool> = const { Cell::new(false) });
 
@@ -89,6 +90,27 @@ pub fn update(change: impl FnOnce(&mut GpuCounters)) {
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     change(total.get_or_insert_default());
+}
+
+/// Counts the launch of a kernel, and keeps its name.
+pub fn record_launch(kernel: &'static str) {
+    *LAST_LAUNCHED_KERNEL
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner) = Some(kernel);
+    update(|total| {
+        total.kernels += 1;
+        total.launches += 1;
+    });
+}
+
+/// The kernel that this process has launched last.
+pub fn last_kernel() -> Option<&'static str> {
+    let path = (*LAST_LAUNCHED_KERNEL
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner))?;
+    // CubeCL names its kernels by their Rust type.
+    let path = path.split('<').next()?;
+    path.rsplit("::").nth(1).or(Some(path))
 }
 
 /// Counts the memory traffic of a kernel.

@@ -16,6 +16,7 @@ pub mod cuda;
 mod deferred;
 pub mod dry_run;
 pub mod experts;
+mod fused_attention;
 mod gates;
 pub mod gpu_counters;
 pub mod gradients;
@@ -51,6 +52,7 @@ pub use cpu::pack::{PackedWeightFormat, WeightRow};
 use cpu::sparse::{AttentionKeySlice, SparseAttentionKeyAccessor};
 pub use cpu::{KvCacheFormat, QkNorms};
 pub use deferred::DeferredLayer;
+pub use fused_attention::GqaProjection;
 pub use izar_cpu as cpu;
 pub use linear::{GatedMlp, Linear, LinearInput, PerHeadLinear};
 pub use logits::Logits;
@@ -65,7 +67,7 @@ pub use unpaged_cache::UnpagedKvCache;
 pub const CPU_KERNELS_VERSION: u32 = 7;
 
 /// Like [`CPU_KERNELS_VERSION`], for GPUs, so that a change to their kernels leaves the id of CPUs as it is.
-pub const GPU_KERNELS_VERSION: u32 = 5;
+pub const GPU_KERNELS_VERSION: u32 = 6;
 
 /// The operations on one device.
 #[derive(Debug, Clone)]
@@ -194,10 +196,7 @@ impl DeviceOps {
             #[cfg(feature = "gpu")]
             ComputeBackend::Gpu(_) => LinearInput {
                 rows: x,
-                norm: Some(linear::PendingNorm {
-                    weight: weight.clone(),
-                    epsilon,
-                }),
+                norm: Some(linear::PendingNorm::new(weight.clone(), epsilon)),
             },
         }
     }

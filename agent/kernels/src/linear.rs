@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use burn::tensor::{Device, Tensor, s};
+use burn::tensor::{DType, Device, Tensor, s};
 use izar_common::chat::TokenId;
 
 use super::cpu::isa::Isa;
@@ -45,6 +45,9 @@ pub struct LinearInput {
 pub(super) struct PendingNorm {
     pub weight: Tensor<1>,
     pub epsilon: f32,
+    /// All clones of the input share it, so the norm is computed once for all layers that read them.
+    #[cfg(feature = "gpu")]
+    pub casts: cuda::CastInputs,
 }
 
 /// A linear layer for each head.
@@ -140,6 +143,25 @@ impl Linear {
                 Tensor::cat(outputs.collect(), 1)
             }
             Self::Deferred(layer) => layer.load_for(&x.rows).forward(x),
+        }
+    }
+
+    /// The type in which this layer takes its input without converting it. Only a GPU has other types than f32.
+    pub fn input_dtype(&self) -> DType {
+        match self {
+            #[cfg(feature = "gpu")]
+            Self::Gpu(matrix) => matrix.input_dtype(),
+            _ => DType::F32,
+        }
+    }
+
+    /// Like [`Linear::forward`], for a next layer with this [`Linear::input_dtype`]. The result has that type or f32.
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn forward_as(&self, x: LinearInput, dtype: DType) -> Tensor<2> {
+        match self {
+            #[cfg(feature = "gpu")]
+            Self::Gpu(matrix) => matrix.forward_as(x, MatmulEpilogue::None, dtype),
+            _ => self.forward(x),
         }
     }
 
@@ -306,6 +328,17 @@ impl LinearInput {
     }
 }
 
+#[cfg(feature = "gpu")]
+impl PendingNorm {
+    pub fn new(weight: Tensor<1>, epsilon: f32) -> Self {
+        Self {
+            weight,
+            epsilon,
+            casts: cuda::CastInputs::default(),
+        }
+    }
+}
+
 impl From<Tensor<2>> for LinearInput {
     fn from(rows: Tensor<2>) -> Self {
         Self { rows, norm: None }
@@ -331,6 +364,21 @@ impl PerHeadLinear {
     /// Multiplies the first `inputs` numbers of each head by the head's own weights. `x` is `[rows,
     /// heads, width]`. Returns `[rows, heads, outputs]`.
     pub fn forward(&self, x: Tensor<3>, inputs: usize) -> Tensor<3> {
+        self.forward_as(x, inputs, DType::F32)
+    }
+
+    /// See [`Linear::input_dtype`].
+    pub fn input_dtype(&self) -> DType {
+        match self {
+            #[cfg(feature = "gpu")]
+            Self::Stacked(matrix) => matrix.input_dtype(),
+            _ => DType::F32,
+        }
+    }
+
+    /// Like [`PerHeadLinear::forward`]; see [`Linear::forward_as`].
+    #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
+    pub fn forward_as(&self, x: Tensor<3>, inputs: usize, dtype: DType) -> Tensor<3> {
         match self {
             Self::Separate(heads) => forward_per_head(heads, x, inputs),
             Self::Deferred(layer) => {
@@ -339,7 +387,7 @@ impl PerHeadLinear {
                 loaded.forward(x, inputs)
             }
             #[cfg(feature = "gpu")]
-            Self::Stacked(matrix) => matrix.forward_per_head(x),
+            Self::Stacked(matrix) => matrix.forward_per_head(x, dtype),
         }
     }
 
@@ -401,6 +449,11 @@ impl GatedMlp {
     }
 
     fn activate(&self, ops: &DeviceOps, x: LinearInput) -> Tensor<2> {
+        #[cfg(feature = "gpu")]
+        if let Linear::Gpu(matrix) = &self.gate_up {
+            let epilogue = MatmulEpilogue::SwiGlu(self.swiglu_limit);
+            return matrix.forward_as(x, epilogue, self.down.input_dtype());
+        }
         self.gate_up.forward_swiglu(ops, x, self.swiglu_limit)
     }
 }

@@ -170,7 +170,11 @@ fn begin_with_watchdog(
         let mut last_progress = progress();
         while ended.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             if std::mem::replace(&mut last_progress, progress()) == last_progress {
-                return report(ModelStartupEvent::Failed(timeout_message));
+                let last_kernel = crate::gpu_counters::last_kernel();
+                let suffix = last_kernel.map(|kernel| format!("; the last kernel was {kernel}"));
+                return report(ModelStartupEvent::Failed(
+                    timeout_message + &suffix.unwrap_or_default(),
+                ));
             }
         }
     });

@@ -11,8 +11,8 @@ use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
 use izar_kernels::recurrent::StateSlotTable;
 use izar_kernels::sparse::{SparseMla, TopKPositions};
 use izar_kernels::{
-    AttentionMetadata, DeviceOps, GqaShape, KvCache, KvCacheFormat, Linear, LinearInput,
-    MlaProjectedInputs, MlaShape, PackedWeightFormat, PerHeadLinear, QkNorms,
+    AttentionMetadata, DeviceOps, GqaProjection, GqaShape, KvCache, KvCacheFormat, Linear,
+    LinearInput, MlaProjectedInputs, MlaShape, PackedWeightFormat, PerHeadLinear, QkNorms,
 };
 
 use super::adapter::{LayerAdapters, LoraTarget};
@@ -201,6 +201,17 @@ impl GqaAttention {
         metadata: &AttentionMetadata,
         adapters: Option<LayerAdapters<'_>>,
     ) -> Tensor<2> {
+        if adapters.is_none() && !self.is_gated {
+            let projection = GqaProjection {
+                shape: self.shape,
+                qkv: &self.qkv,
+                norms: self.qk_norms.as_ref(),
+            };
+            let dtype = self.output.input_dtype();
+            let attn_output =
+                ops.project_and_attend_gqa(projection, x, &mut self.kv_cache, metadata, dtype);
+            return self.output.forward_add_residual(attn_output, residual);
+        }
         let qkv = match adapters {
             Some(adapters) => adapters.forward(ops, LoraTarget::Qkv, &self.qkv, x, None),
             None => self.qkv.forward(x),
@@ -372,7 +383,9 @@ impl MlaAttention {
             }
             None => x.clone(),
         };
-        let queries = self.query.forward(query_input.clone());
+        let queries = self
+            .query
+            .forward_as(query_input.clone(), self.k_absorb.input_dtype());
         let queries = queries.reshape([rows, heads, self.spec.query_dim()]);
         let projections = MlaProjectedInputs {
             absorbed: self.k_absorb.forward(queries.clone(), self.spec.nope_dim),
@@ -382,21 +395,27 @@ impl MlaAttention {
             epsilon: MLA_NORM_EPSILON,
             interleaved: self.spec.interleaved,
         };
-        let (queries, new_kv) = ops.prepare_mla(self.shape, projections, metadata);
         let attn_output = match &mut self.kv_cache {
             MlaKvCache::Dense(kv_cache) => {
-                ops.attend_mla(self.shape, queries, new_kv, kv_cache, metadata)
+                let dtype = self.v_up.input_dtype();
+                ops.prepare_and_attend_mla(self.shape, projections, kv_cache, metadata, dtype)
             }
-            MlaKvCache::Sparse(sparse) => sparse.attend(
-                ops,
-                [x, query_input],
-                queries,
-                new_kv,
-                metadata,
-                &mut step.top_k_positions,
-            ),
+            MlaKvCache::Sparse(sparse) => {
+                let (queries, new_kv) = ops.prepare_mla(self.shape, projections, metadata);
+                let inputs = [x, query_input];
+                sparse.attend(
+                    ops,
+                    inputs,
+                    queries,
+                    new_kv,
+                    metadata,
+                    &mut step.top_k_positions,
+                )
+            }
         };
-        let attn_output = self.v_up.forward(attn_output, self.shape.value_dim);
+        let attn_output =
+            self.v_up
+                .forward_as(attn_output, self.shape.value_dim, self.output.input_dtype());
         self.output.forward_add_residual(
             attn_output.reshape([rows, heads * self.spec.value_dim]),
             residual,

@@ -160,7 +160,7 @@ impl WeightStoragePolicy {
             } else {
                 8
             };
-            let scale_bits = if scheme.code == QuantCodeType::E4m3 {
+            let scale_bits = if scheme.code == QuantCodeType::E4m3 || scheme.has_compact_scales() {
                 32
             } else {
                 64

@@ -7,14 +7,14 @@
 //!
 //! Sources: Milakov and Gimelshein 2018 (online softmax); Dao et al. 2023 (Flash-Decoding).
 
-use burn::tensor::Tensor;
+use burn::tensor::{DType, Tensor};
 use cubecl::prelude::*;
 
 use super::gpu::{GpuBuffer, MIN_LOGIT, WARPS_PER_BLOCK, element_type, grid};
 use super::kv_cache::{BlockTable, GpuKvCache, key_count, key_slot};
 use super::nvidia::{claim_registers, converge};
 use super::step::GpuAttentionMetadata;
-use crate::{GqaShape, MlaShape, QkNorms, gpu_counters};
+use crate::{GqaShape, Linear, LinearInput, MlaShape, QkNorms, gpu_counters};
 
 /// Enough to give each SM of an A100 several warps, with one row and 32 heads.
 const PORTABLE_ATTENTION_KV_SPLITS: usize = 32;
@@ -72,29 +72,37 @@ impl GpuKvCache {
         metadata: &GpuAttentionMetadata,
     ) -> Tensor<2> {
         let queries = self.rope_and_store(gqa, norms, qkv, metadata);
-        self.attend_cached(gqa, &queries, &metadata.block_table)
+        self.attend_cached(gqa, &queries, &metadata.block_table, DType::F32)
     }
 
-    /// Attends `queries`, `[rows, heads, head_dim]`, to any cached keys. Returns `[rows, heads * head_dim]`.
+    /// See [`crate::DeviceOps::project_and_attend_gqa`].
+    pub fn project_and_attend(
+        &mut self,
+        gqa: GqaShape,
+        qkv: &Linear,
+        norms: Option<&QkNorms>,
+        x: LinearInput,
+        metadata: &GpuAttentionMetadata,
+        output_dtype: DType,
+    ) -> Tensor<2> {
+        let queries = match (qkv, norms) {
+            (Linear::Gpu(qkv), None) => qkv.project_and_store(x, gqa, self, metadata),
+            _ => self.rope_and_store(gqa, norms, qkv.forward(x), metadata),
+        };
+        self.attend_cached(gqa, &queries, &metadata.block_table, output_dtype)
+    }
+
+    /// Attends `queries`, `[rows, heads, head_dim]`, to any cached keys. Returns `[rows, heads * head_dim]`, in
+    /// `output_dtype` or f32.
     pub(super) fn attend_cached(
         &self,
         gqa: GqaShape,
         queries: &GpuBuffer,
         block_table: &BlockTable,
+        output_dtype: DType,
     ) -> Tensor<2> {
-        let GqaShape {
-            heads, head_dim, ..
-        } = gqa;
-        let shape = AttentionShape {
-            heads,
-            kv_heads: gqa.kv_heads,
-            key_dim: head_dim,
-            value_dim: head_dim,
-            value_offset: head_dim,
-            head_stride: 2 * head_dim,
-        };
-        let (out, _) = self.attend(shape, gqa.scale, queries, block_table, None);
-        self.gpu.wrap(out, [block_table.rows, heads * head_dim])
+        self.attend_as(gqa.into(), gqa.scale, queries, block_table, output_dtype)
+            .flatten(1, 2)
     }
 
     /// Attends `queries`, `[rows, heads, key_dim]`, to cached rows whose first `value_dim` elements are the values.
@@ -105,15 +113,25 @@ impl GpuKvCache {
         queries: Tensor<3>,
         block_table: &BlockTable,
     ) -> Tensor<3> {
-        let (out, _) = self.attend(
+        self.attend_mla_as(shape, queries, block_table, DType::F32)
+    }
+
+    /// Like [`GpuKvCache::attend_mla`], with a result in `output_dtype` or f32.
+    pub(super) fn attend_mla_as(
+        &self,
+        shape: MlaShape,
+        queries: Tensor<3>,
+        block_table: &BlockTable,
+        output_dtype: DType,
+    ) -> Tensor<3> {
+        let queries = GpuBuffer::from_tensor(queries);
+        self.attend_as(
             shape.into(),
             shape.scale,
-            &GpuBuffer::from_tensor(queries),
+            &queries,
             block_table,
-            None,
-        );
-        self.gpu
-            .wrap(out, [block_table.rows, shape.heads, shape.value_dim])
+            output_dtype,
+        )
     }
 
     /// Like [`GpuKvCache::attend_mla`], with one softmax over the keys in several caches. `sinks`, `[heads]`, are
@@ -131,12 +149,13 @@ impl GpuKvCache {
             values: None,
         };
         for (kv_cache, block_table) in sources {
-            let (out, lse) = kv_cache.attend(
+            let (out, lse, _) = kv_cache.attend(
                 shape.into(),
                 shape.scale,
                 &queries,
                 block_table,
                 Some(&prior),
+                DType::F32,
             );
             prior = PriorKeysAttentionResult {
                 lse,
@@ -150,7 +169,20 @@ impl GpuKvCache {
             .wrap(out, [rows, shape.heads, shape.value_dim])
     }
 
-    /// Returns the output, and the log-sum-exp (LSE) of each softmax.
+    fn attend_as(
+        &self,
+        shape: AttentionShape,
+        scale: f32,
+        queries: &GpuBuffer,
+        block_table: &BlockTable,
+        output_dtype: DType,
+    ) -> Tensor<3> {
+        let (out, _, dtype) = self.attend(shape, scale, queries, block_table, None, output_dtype);
+        self.gpu
+            .wrap_as(out, [block_table.rows, shape.heads, shape.value_dim], dtype)
+    }
+
+    /// Returns the output, the log-sum-exp (LSE) of each softmax, and the output's type: `output_dtype` or f32.
     fn attend(
         &self,
         shape: AttentionShape,
@@ -158,11 +190,15 @@ impl GpuKvCache {
         queries: &GpuBuffer,
         block_table: &BlockTable,
         prior: Option<&PriorKeysAttentionResult>,
-    ) -> (GpuBuffer, GpuBuffer) {
-        if self.can_use_flash(shape, block_table.block_size) {
-            self.flash_attend(shape, scale, queries, block_table, prior)
+        output_dtype: DType,
+    ) -> (GpuBuffer, GpuBuffer, DType) {
+        if self.can_use_flash(shape, block_table) {
+            let (out, lse) =
+                self.flash_attend(shape, scale, queries, block_table, prior, output_dtype);
+            (out, lse, output_dtype)
         } else {
-            self.attend_portable(shape, scale, queries, block_table, prior)
+            let (out, lse) = self.attend_portable(shape, scale, queries, block_table, prior);
+            (out, lse, DType::F32)
         }
     }
 
@@ -246,6 +282,19 @@ pub fn row_thresholds(heads: usize, value_dim: usize) -> [usize; 2] {
         ONE_WARP_PER_HEAD_MAX_STEP_HEADS,
     ]
     .map(|limit| limit / heads + 1)
+}
+
+impl From<GqaShape> for AttentionShape {
+    fn from(gqa: GqaShape) -> Self {
+        Self {
+            heads: gqa.heads,
+            kv_heads: gqa.kv_heads,
+            key_dim: gqa.head_dim,
+            value_dim: gqa.head_dim,
+            value_offset: gqa.head_dim,
+            head_stride: 2 * gqa.head_dim,
+        }
+    }
 }
 
 impl From<MlaShape> for AttentionShape {

@@ -31,7 +31,11 @@ pub static SKIP_KERNEL_CHECKS: AtomicBool = AtomicBool::new(false);
 pub(super) enum KernelCheckKey {
     Matrix(MatmulSignature),
     InputPermutation(usize),
-    Attention(AttentionShape, DType, usize),
+    SwiGlu,
+    /// The outputs and the inputs of the projection, and the size of a head.
+    Rope([usize; 3], DType),
+    /// The flag is set for the tiles of a prefill.
+    Attention(AttentionShape, DType, usize, bool),
     Indexer([usize; 2], DType, usize),
 }
 

@@ -1,6 +1,7 @@
 //! The disk cache of compiled kernels, in the user's cache folder.
 //!
-//! CubeCL holds them in memory (see `vendor/turso`), under keys that include the program's build.
+//! CubeCL holds them in memory (see `vendor/turso`), under keys that include the program's build. Our CUDA C++
+//! kernels lie beside them, under the hash of their source.
 //! Each entry becomes a file whose name is the SHA-256 of its content. So workers share the folder
 //! without locks, and a damaged kernel is never loaded.
 //!
@@ -22,6 +23,8 @@ const MAX_KERNEL_CACHE_BYTES: u64 = 256 << 20;
 
 /// The extension of a file that is still being written.
 const PARTIAL_FILE_EXTENSION: &str = "partial";
+
+const CUDA_KERNELS_NAMESPACE: &str = "izar/cuda";
 
 static KERNEL_DISK_CACHE: Mutex<Option<KernelDiskCache>> = Mutex::new(None);
 
@@ -55,6 +58,25 @@ pub fn load(nvrtc_version: &str) {
         }
         Err(error) => folder.warn(&error),
     }
+}
+
+/// Returns the cubin and the PTX of one of our CUDA C++ kernels, which `key` identifies.
+pub fn get_or_compile(
+    key: &str,
+    compile: impl FnOnce() -> anyhow::Result<[Vec<u8>; 2]>,
+) -> anyhow::Result<[Vec<u8>; 2]> {
+    let store = storage::open(CUDA_KERNELS_NAMESPACE);
+    if let Some(images) = store.get(key.as_bytes()).as_deref().and_then(decode) {
+        return Ok(images.map(<[u8]>::to_vec));
+    }
+    let images = compile()?;
+    let value = encode(images.each_ref().map(Vec::as_slice));
+    store.insert(
+        key.as_bytes(),
+        Bytes::from_bytes_vec(value),
+        Origin::Imported,
+    );
+    Ok(images)
 }
 
 /// Writes the kernels that were compiled since the last call.
@@ -150,18 +172,19 @@ fn fingerprint([namespace, key, value]: [&[u8]; 3]) -> Vec<u8> {
     encode([namespace, key, &value[..value.len().min(256)]])
 }
 
-fn encode(parts: [&[u8]; 3]) -> Vec<u8> {
+fn encode<const N: usize>(parts: [&[u8]; N]) -> Vec<u8> {
     parts
         .map(|part| [&(part.len() as u32).to_le_bytes(), part].concat())
         .concat()
 }
 
-fn decode(mut bytes: &[u8]) -> Option<[&[u8]; 3]> {
-    let mut part = || {
+fn decode<const N: usize>(mut bytes: &[u8]) -> Option<[&[u8]; N]> {
+    let mut parts = [&[][..]; N];
+    for part in &mut parts {
         let length = u32::from_le_bytes(bytes.split_off(..4)?.try_into().ok()?);
-        bytes.split_off(..length as usize)
-    };
-    Some([part()?, part()?, part()?])
+        *part = bytes.split_off(..length as usize)?;
+    }
+    Some(parts)
 }
 
 fn remove(path: &Path) {
@@ -184,7 +207,7 @@ mod tests {
             let parts = parts.each_ref().map(Vec::as_slice);
             let bytes = encode(parts);
             prop_assert_eq!(decode(&bytes), Some(parts));
-            prop_assert_eq!(decode(&bytes[..cut.index(bytes.len())]), None);
+            prop_assert_eq!(decode::<3>(&bytes[..cut.index(bytes.len())]), None);
         }
     }
 }

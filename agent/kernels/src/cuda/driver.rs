@@ -44,7 +44,7 @@ pub fn open(index: u16) -> Result<Device, Error> {
     if !unsafe { cudarc::nvrtc::sys::is_culib_present() } {
         return Err(Error::NoCompiler(index));
     }
-    check_compute_capability(index)?;
+    check_architecture(index)?;
     check_versions(index)?;
     check_headers(index)?;
     static LOAD_KERNEL_CACHE_ONCE: Once = Once::new();
@@ -161,7 +161,7 @@ fn initialize(index: u16) -> Result<(), Error> {
 }
 
 /// If the driver does not answer here, opening the GPU reports why.
-fn check_compute_capability(index: u16) -> Result<(), Error> {
+fn check_architecture(index: u16) -> Result<(), Error> {
     let query = || {
         let gpu = device::get(index.into()).ok()?;
         // SAFETY: the driver has just returned this GPU.
@@ -170,21 +170,56 @@ fn check_compute_capability(index: u16) -> Result<(), Error> {
         let minor = attribute(CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR)?;
         Some((device::get_name(gpu).ok()?, major, minor))
     };
-    match query() {
-        Some((name, major, minor)) if major < MIN_COMPUTE_CAPABILITY => {
-            Err(Error::UnsupportedGpu {
-                device: agent::ComputeDevice::Cuda(index),
-                name,
-                shortcoming: format!(
-                    "has compute capability {major}.{minor}, but the kernels need at least {MIN_COMPUTE_CAPABILITY}.0"
-                ),
-            })
-        }
-        _ => Ok(()),
+    let Some((name, major, minor)) = query() else {
+        return Ok(());
+    };
+    if major < MIN_COMPUTE_CAPABILITY {
+        return Err(Error::UnsupportedGpu {
+            device: agent::ComputeDevice::Cuda(index),
+            name,
+            shortcoming: format!(
+                "has compute capability {major}.{minor}, but the kernels need at least {MIN_COMPUTE_CAPABILITY}.0"
+            ),
+        });
+    }
+    let architecture = 10 * major + minor;
+    let known = compiler_architectures();
+    if known.contains(&architecture) {
+        return Ok(());
+    }
+    let CudaVersions { driver, compiler } = cuda_versions();
+    let remedy = if known.iter().all(|other| *other > architecture) {
+        "install NVRTC 12 (PyPI has it as nvidia-cuda-nvrtc-cu12), and name its folder first in LD_LIBRARY_PATH".to_owned()
+    } else if compiler < driver {
+        format!(
+            "install NVRTC {}, the newest that the driver accepts",
+            format_version(driver)
+        )
+    } else {
+        "upgrade the driver, and install the NVRTC of its CUDA version".to_owned()
+    };
+    Err(Error::UnknownArchitecture {
+        index,
+        name,
+        capability: format!("{major}.{minor}"),
+        compiler: format_version(compiler),
+        remedy,
+    })
+}
+
+/// The compute capabilities that NVRTC compiles for: 80 is 8.0.
+fn compiler_architectures() -> Vec<i32> {
+    let mut count = 0;
+    // SAFETY: NVRTC is loaded, and the list has the length that it asks for.
+    unsafe {
+        cudarc::nvrtc::sys::nvrtcGetNumSupportedArchs(&mut count);
+        let mut architectures = vec![0; count as usize];
+        cudarc::nvrtc::sys::nvrtcGetSupportedArchs(architectures.as_mut_ptr());
+        architectures
     }
 }
 
-/// Kernels reach the driver as PTX. It accepts none from a newer CUDA than its own, not even from a
+/// CubeCL's kernels reach the driver as PTX. It accepts none from a newer CUDA than its own, not even from a
 /// newer minor version.
 fn check_versions(index: u16) -> Result<(), Error> {
     let CudaVersions { driver, compiler } = cuda_versions();

@@ -3,7 +3,7 @@
 
 use std::f32::consts::FRAC_1_SQRT_2;
 
-use burn::tensor::Tensor;
+use burn::tensor::{DType, Tensor};
 use cubecl::prelude::*;
 
 use super::gpu::{Gpu, GpuBuffer, grid};
@@ -112,16 +112,11 @@ impl GpuKvCache {
         }
         table.resize(2 * rows, 0);
         table.extend(0..end as u32);
-        let block_table = BlockTable {
-            buffer: gpu.upload_words(table),
-            rows,
-            block_size: 1,
-            max_keys,
-        };
+        let block_table = BlockTable::new(gpu.upload_words(table), rows, 1, max_keys);
 
         let queries = gpu.empty(rows * shape.heads * shape.head_dim);
         gpu.interleave_heads(shape, x, 0, 1, &queries, 0);
-        self.attend_cached(shape, &queries, &block_table)
+        self.attend_cached(shape, &queries, &block_table, DType::F32)
     }
 }
 

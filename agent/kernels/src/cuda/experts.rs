@@ -3,21 +3,23 @@
 //!
 //! The rules are those of `izar_models::experts`, against which the kernels are tested.
 
-use burn::tensor::Tensor;
+use burn::tensor::{DType, Tensor};
 use cubecl::prelude::*;
 use izar_formats::model::config::{self, RouterScoring};
 
-use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, grid};
+use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, element_type, grid};
 use super::linear::{MatmulEpilogue, RowToMatrixMapping};
-use super::matmul_check::MatmulFusion;
-use super::matrix::GpuMatrix;
-use super::nvidia::{claim_registers, converge};
+use super::matrix::{GpuMatrix, WeightEncoding};
+use super::nvidia::{claim_registers, launch_dependents};
 use super::prequantized::RowExperts;
 use super::rows::WARPS_PER_WIDE_BLOCK;
 use crate::{LinearInput, gpu_counters};
 
 /// The threads of the routing kernel's block, which divide a layer's experts among them.
 const ROUTER_BLOCK_THREADS: u32 = 256;
+
+/// With at most one pick for this many experts, few picks share an expert, and sorting them would not pay.
+const MIN_EXPERTS_PER_UNSORTED_PICK: usize = 8;
 
 /// The routed experts of a layer that one GPU has.
 #[derive(Debug)]
@@ -51,10 +53,13 @@ impl GpuExperts {
         gpu: &Gpu,
         routing: &config::MoeSpec,
         (bias, table): (Option<&[f32]>, Option<&[u32]>),
-        stacks: Option<[GpuMatrix; 2]>,
+        mut stacks: Option<[GpuMatrix; 2]>,
         first_expert: usize,
         swiglu_limit: Option<f32>,
     ) -> Self {
+        for stack in stacks.iter_mut().flatten() {
+            stack.token_matrices = (routing.per_token * stack.matrices).div_ceil(routing.count);
+        }
         Self {
             gpu: gpu.clone(),
             routing: RouterKernelConfig {
@@ -72,6 +77,13 @@ impl GpuExperts {
             stacks,
             first_expert,
             swiglu_limit,
+        }
+    }
+
+    /// Applies the norm of `x` with one kernel, for the router and the experts.
+    pub fn prepare_input(&self, x: &LinearInput) {
+        if let Some([gate_up, _]) = &self.stacks {
+            gate_up.prepare_input_with_f32(x);
         }
     }
 
@@ -96,51 +108,74 @@ impl GpuExperts {
         let gpu = &self.gpu;
         let [rows, hidden] = residual.dims();
         let (topk_ids, weights) = self.route(logits, tokens);
+        let experts = RowExperts {
+            topk_ids: &topk_ids,
+            first_expert: self.first_expert,
+        };
+        let picks = rows * self.routing.top_k;
+        let mean_rows = picks as f32 / self.routing.experts as f32;
+        // Few experts get more rows than this from a balanced router.
+        let usual_rows = rows.min((mean_rows + 2.0 * mean_rows.sqrt()).ceil() as usize);
+        let has_few_picks =
+            rows == 1 || picks * MIN_EXPERTS_PER_UNSORTED_PICK <= self.routing.experts;
         let mut tile_tables = std::collections::HashMap::new();
-        let mut matmul = |stack: &GpuMatrix, x: LinearInput, epilogue| {
-            let experts = RowExperts {
-                topk_ids: &topk_ids,
-                first_expert: self.first_expert,
-            };
+        let mut matmul = |stack: &GpuMatrix, x: LinearInput, epilogue, dtype| {
             let x = stack.permute_input(x, Some(experts));
-            let repeats = rows * self.routing.top_k / x.rows.dims()[0];
-            let rows_per_expert = (rows * self.routing.top_k).div_ceil(self.routing.experts);
-            let kernel =
-                stack.select_kernel(rows_per_expert, true, MatmulFusion::of(&x, &epilogue));
+            let repeats = picks / x.rows.dims()[0];
+            let fusion = stack.fusion(&x, &epilogue, dtype);
+            let kernel = stack.select_kernel(usual_rows, true, fusion);
             let tile_rows = kernel.tile_rows;
-            let table = tile_tables
-                .entry(tile_rows)
-                .or_insert_with(|| self.sort_into_tiles(&topk_ids, stack.matrices, tile_rows));
-            stack.launch(
-                kernel,
-                x,
+            let mapping = if has_few_picks && kernel.uses_tensor_cores {
+                RowToMatrixMapping::Picks {
+                    experts,
+                    repeats,
+                    mean_rows,
+                }
+            } else {
+                let sort = || self.sort_into_tiles(&topk_ids, stack.matrices, tile_rows);
+                let table = tile_tables.entry(tile_rows).or_insert_with(sort);
                 RowToMatrixMapping::Tiles {
                     table,
                     tile_rows,
                     repeats,
-                    mean_rows: (rows * self.routing.top_k) as f32 / self.routing.experts as f32,
-                },
-                epilogue,
-            )
+                    mean_rows,
+                }
+            };
+            stack.launch(kernel, x, mapping, (epilogue, fusion.output_dtype))
         };
-        let activated = matmul(gate_up, x, MatmulEpilogue::SwiGlu(self.swiglu_limit));
-        let expert_outputs =
-            GpuBuffer::from_tensor(matmul(down, activated.into(), MatmulEpilogue::None));
+        let activated = matmul(
+            gate_up,
+            x,
+            MatmulEpilogue::SwiGlu(self.swiglu_limit),
+            down.input_dtype(),
+        );
+        // An expert's result can exceed the range of f16.
+        let dtype = match down.encoding {
+            WeightEncoding::F32 | WeightEncoding::F16 => DType::F32,
+            _ => DType::BF16,
+        };
+        let results = matmul(down, activated.into(), MatmulEpilogue::None, dtype);
+
+        let dtype = results.dtype();
+        let results = GpuBuffer::from_any_tensor(results);
         let out = gpu.empty(rows * hidden);
-        gpu_counters::record_traffic(expert_outputs.bytes + out.bytes, out.bytes);
+        let vector_size = if hidden.is_multiple_of(4) { 4 } else { 1 };
+        gpu_counters::record_traffic(results.bytes + out.bytes, out.bytes);
         combine::launch(
             &gpu.client,
-            grid(hidden.div_ceil(gpu.block_dim().x as usize), rows, 1),
+            gpu.grid_over([rows, hidden / vector_size]),
             gpu.block_dim(),
-            expert_outputs.arg(),
+            vector_size,
+            results.sized_arg(dtype.size()),
             topk_ids.arg(),
             weights.arg(),
             GpuBuffer::from_tensor(residual).arg(),
             out.arg(),
-            hidden,
-            self.routing.top_k,
+            hidden / vector_size,
             self.first_expert,
             down.matrices,
+            self.routing.top_k,
+            element_type(dtype),
         );
         gpu.wrap(out, [rows, hidden])
     }
@@ -189,7 +224,6 @@ impl GpuExperts {
             self.first_expert,
             tile_rows,
             experts,
-            gpu.warp_size,
         );
         table
     }
@@ -207,6 +241,7 @@ fn route(
     scale: f32,
     #[comptime] routing: RouterKernelConfig,
 ) {
+    launch_dependents();
     // NVRTC reads shared memory four numbers at a time, even past the end of an array.
     let mut scores = Shared::<[f32]>::new_slice(comptime!(routing.experts.next_multiple_of(4)));
     let mut selection_scores =
@@ -336,7 +371,7 @@ fn rank_of(values: &[f32], index: usize, #[comptime] count: usize) -> usize {
     better
 }
 
-/// A warp takes an expert: it counts the expert's tiles, then fills them.
+/// A counting sort in one thread block. The order of an expert's picks is left to chance, because it changes no result.
 #[cube(launch)]
 fn sort(
     topk_ids: &[u32],
@@ -344,69 +379,85 @@ fn sort(
     first_expert: usize,
     tile_rows: usize,
     #[comptime] experts: usize,
-    #[comptime] warp_size: usize,
 ) {
     claim_registers();
+    launch_dependents();
+    let counts = Shared::<[Atomic<u32>]>::new_slice(experts);
     let mut tiles = Shared::<[u32]>::new_slice(comptime!(experts.next_multiple_of(4)));
-    let (warp, lane) = (UNIT_POS as usize / warp_size, UNIT_POS as usize % warp_size);
-    for word in range_stepped(UNIT_POS as usize, table.len(), CUBE_DIM as usize) {
-        table[word] = NO_INDEX;
+    let (thread, step) = (UNIT_POS as usize, CUBE_DIM as usize);
+    for expert in range_stepped(thread, experts, step) {
+        counts[expert].store(0u32);
     }
-    for expert in range_stepped(warp, experts, WARPS_PER_WIDE_BLOCK) {
-        let mut count = 0u32;
-        for pick in range_stepped(lane, topk_ids.len(), warp_size) {
-            count += u32::cast_from(topk_ids[pick] as usize == first_expert + expert);
-        }
-        converge();
-        tiles[expert] = plane_sum(count).div_ceil(tile_rows as u32);
+    for word in range_stepped(thread, table.len(), step) {
+        table[word] = NO_INDEX;
     }
     sync_storage();
     sync_cube();
-    for expert in range_stepped(warp, experts, WARPS_PER_WIDE_BLOCK) {
+    for pick in range_stepped(thread, topk_ids.len(), step) {
+        let expert = topk_ids[pick] as usize;
+        if expert >= first_expert && expert < first_expert + experts {
+            counts[expert - first_expert].fetch_add(1u32);
+        }
+    }
+    sync_cube();
+    for expert in range_stepped(thread, experts, step) {
+        tiles[expert] = counts[expert].load().div_ceil(tile_rows as u32);
+    }
+    sync_cube();
+
+    // Each count becomes the position of the expert's next pick.
+    for expert in range_stepped(thread, experts, step) {
         let mut earlier_tiles = 0u32;
-        for earlier in range_stepped(lane, expert, warp_size) {
-            earlier_tiles += tiles[earlier];
+        for other in 0..experts {
+            earlier_tiles += select(other < expert, tiles[other], 0u32);
         }
-        let mut count = 0u32;
-        for pick in range_stepped(lane, topk_ids.len(), warp_size) {
-            count += u32::cast_from(topk_ids[pick] as usize == first_expert + expert);
-        }
-        converge();
-        let mut position =
-            plane_sum(earlier_tiles) as usize * tile_rows + plane_exclusive_sum(count) as usize;
-        for pick in range_stepped(lane, topk_ids.len(), warp_size) {
-            if topk_ids[pick] as usize == first_expert + expert {
-                table[position / tile_rows * (1 + tile_rows)] = expert as u32;
-                table[position / tile_rows * (1 + tile_rows) + 1 + position % tile_rows] =
-                    pick as u32;
-                position += 1;
+        counts[expert].store(earlier_tiles * tile_rows as u32);
+    }
+    sync_cube();
+    for pick in range_stepped(thread, topk_ids.len(), step) {
+        let expert = topk_ids[pick] as usize;
+        if expert >= first_expert && expert < first_expert + experts {
+            let position = counts[expert - first_expert].fetch_add(1u32) as usize;
+            let start = position / tile_rows * (1 + tile_rows);
+            table[start + 1 + position % tile_rows] = pick as u32;
+            if position.is_multiple_of(tile_rows) {
+                table[start] = (expert - first_expert) as u32;
             }
         }
     }
 }
 
-/// Adds the results of a row's picks in the order of their experts, if this GPU has them.
+/// Adds the results of a row's picks in the order of their experts, if this GPU has them. A row has `width` vectors.
 #[cube(launch)]
-fn combine(
-    results: &[f32],
+fn combine<R: Float, V: Size>(
+    results: &[Vector<R, V>],
     topk_ids: &[u32],
     weights: &[f32],
-    residual: &[f32],
-    out: &mut [f32],
-    hidden: usize,
-    top_k: usize,
+    residual: &[Vector<f32, V>],
+    out: &mut [Vector<f32, V>],
+    width: usize,
     first_expert: usize,
     experts: usize,
+    #[comptime] top_k: usize,
+    #[define(R)] _type: ElemType,
 ) {
+    launch_dependents();
     let (row, column) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
-    if column < hidden {
-        let mut sum = 0.0f32;
-        for pick in row * top_k..(row + 1) * top_k {
+    if column < width {
+        let mut sum = Vector::<f32, V>::new(0.0f32);
+        #[unroll]
+        for k in 0..top_k {
+            let pick = row * top_k + k;
             let expert = topk_ids[pick] as usize;
-            if expert >= first_expert && expert < first_expert + experts {
-                sum = fma(weights[pick], results[pick * hidden + column], sum);
-            }
+            // Reading what another GPU's expert would have written lets all loads start together.
+            let result = Vector::<f32, V>::cast_from(results[pick * width + column]);
+            let added = fma(Vector::new(weights[pick]), result, sum);
+            sum = select(
+                expert >= first_expert && expert < first_expert + experts,
+                added,
+                sum,
+            );
         }
-        out[row * hidden + column] = sum + residual[row * hidden + column];
+        out[row * width + column] = sum + residual[row * width + column];
     }
 }

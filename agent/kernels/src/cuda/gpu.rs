@@ -20,6 +20,7 @@ use izar_common::wire::agent;
 use super::Error;
 use super::check::KernelCheckState;
 use super::lora::LoraArena;
+use super::tensor_cores::{GpuHardware, KernelLibrary};
 use crate::{dry_run, gpu_counters};
 
 /// The warps in a thread block, for all kernels whose warps work independently.
@@ -33,8 +34,9 @@ pub const MIN_LOGIT: f32 = -1e30;
 
 /// Weights pass through pinned memory in chunks of this size, while the next are read.
 const WEIGHT_UPLOAD_CHUNK_BYTES: usize = 32 << 20;
-/// The workspace for the partial results of attention. It is a part of the memory that `izar-sizing` keeps spare.
-const ATTENTION_WORKSPACE_BYTES: usize = 128 << 20;
+/// The workspace for the partial results of attention and matmuls. It is a part of the memory that `izar-sizing` keeps
+/// spare.
+const WORKSPACE_BYTES: usize = 128 << 20;
 
 /// A handle to a GPU.
 #[derive(Clone)]
@@ -45,7 +47,9 @@ pub struct Gpu {
     pub(super) warp_size: usize,
     pub(super) has_bf16: bool,
     pub(super) checks: Arc<KernelCheckState>,
+    pub(super) library: Arc<KernelLibrary>,
     workspace: Arc<OnceLock<GpuBuffer>>,
+    counters: Arc<OnceLock<GpuBuffer>>,
     pub(super) lora_arena: Arc<Mutex<LoraArena>>,
 }
 
@@ -75,8 +79,18 @@ impl Gpu {
                     "lacks f16 or subgroups of a fixed size: deploy with --kernels reference".into(),
             });
         }
-        let architecture = properties.identity.fingerprint.strip_prefix("ptx_sm");
-        let has_tensor_cores = architecture.and_then(|number| number.parse().ok()) >= Some(80);
+        let hardware = GpuHardware {
+            architecture: super::nvidia::architecture(&properties.identity.fingerprint)
+                .unwrap_or(0),
+            sm_count: properties
+                .hardware
+                .num_streaming_multiprocessors
+                .unwrap_or(1) as usize,
+            shared_bytes: properties.hardware.max_shared_memory_size,
+        };
+        let has_tensor_cores = hardware.architecture >= 80;
+        let library = KernelLibrary::of_device(device_name, hardware)
+            .map_err(|error| Error::KernelFolder(format!("{error:#}")))?;
         Ok(Self {
             client,
             device,
@@ -84,7 +98,9 @@ impl Gpu {
             has_bf16,
             device_name,
             checks: Arc::new(KernelCheckState::new(uses_tensor_cores && has_tensor_cores)),
+            library,
             workspace: Arc::default(),
+            counters: Arc::default(),
             lora_arena: Arc::default(),
         })
     }
@@ -117,7 +133,7 @@ impl Gpu {
         gpu_counters::record_sync(0);
         let done = self
             .client
-            .sync_buffers([&GpuBuffer::from_tensor(tensor).handle]);
+            .sync_buffers([&GpuBuffer::from_any_tensor(tensor).handle]);
         cubecl::future::block_on(done).expect("the card works");
     }
 
@@ -145,7 +161,7 @@ impl Gpu {
 
     /// Runs `work` on CubeCL's thread for this GPU, where each call reaches the driver at once. From any other thread a
     /// call passes through a queue, which a split model would have to drain at every all-reduce.
-    pub(super) fn run_on_gpu_thread<T: Send + 'static>(
+    pub(crate) fn run_on_gpu_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send,
     ) -> T {
@@ -207,15 +223,30 @@ impl Gpu {
         u32::as_bytes(&words)[before..][..count].to_vec()
     }
 
-    /// The attention workspace, which all layers and graphs share.
+    /// The workspace, which all layers and graphs share.
     pub(super) fn workspace(&self) -> GpuBuffer {
         self.workspace
-            .get_or_init(|| self.alloc_persistent(ATTENTION_WORKSPACE_BYTES))
+            .get_or_init(|| self.alloc_persistent(WORKSPACE_BYTES))
             .clone()
     }
 
+    /// Counters that all layers and graphs share, and that every kernel leaves at zero. `count` is always the same.
+    pub(super) fn zeroed_counters(&self, count: usize) -> GpuBuffer {
+        let zeros = || self.upload(&vec![0; 4 * count]);
+        self.counters.get_or_init(zeros).clone()
+    }
+
     pub(super) fn wrap<const D: usize>(&self, buffer: GpuBuffer, shape: [usize; D]) -> Tensor<D> {
-        Tensor::from_primitive::<Cube>(self.wrap_typed(buffer, shape, DType::F32))
+        self.wrap_as(buffer, shape, DType::F32)
+    }
+
+    pub(super) fn wrap_as<const D: usize>(
+        &self,
+        buffer: GpuBuffer,
+        shape: [usize; D],
+        dtype: DType,
+    ) -> Tensor<D> {
+        Tensor::from_primitive::<Cube>(self.wrap_typed(buffer, shape, dtype))
     }
 
     pub(super) fn wrap_typed<const D: usize>(
@@ -242,9 +273,18 @@ impl std::fmt::Debug for Gpu {
 }
 
 impl GpuBuffer {
-    /// The numbers of a tensor, in row-major order.
+    /// The numbers of a tensor in f32, in row-major order. It has 16 bits only if it was made for tensor cores that
+    /// have since failed their check.
     pub(super) fn from_tensor<const D: usize>(tensor: Tensor<D>) -> Self {
-        let bytes = 4 * tensor.shape().num_elements();
+        match tensor.dtype() {
+            DType::F32 => Self::from_any_tensor(tensor),
+            _ => Self::from_any_tensor(tensor.cast(burn::tensor::FloatDType::F32)),
+        }
+    }
+
+    /// The numbers of a tensor in their own type, in row-major order.
+    pub(super) fn from_any_tensor<const D: usize>(tensor: Tensor<D>) -> Self {
+        let bytes = tensor.dtype().size() * tensor.shape().num_elements();
         let handle = burn_cubecl::kernel::into_contiguous(into_cube_tensor(tensor)).handle;
         Self { handle, bytes }
     }
@@ -287,11 +327,8 @@ pub fn open_vulkan() -> Result<burn::tensor::Device, Error> {
 pub fn configure(is_split: bool) {
     struct LaunchCounter;
     impl cubecl::logging::LaunchObserver for LaunchCounter {
-        fn launched(&self, _kernel: &'static str) {
-            gpu_counters::update(|total| {
-                total.kernels += 1;
-                total.launches += 1;
-            });
+        fn launched(&self, kernel: &'static str) {
+            gpu_counters::record_launch(kernel);
         }
     }
 

@@ -183,11 +183,9 @@ impl HostStepInputs {
             let width = floats.len() / self.tokens.len();
             gpu.wrap(buffer.slice(4 * start, 4 * rows * width), [rows, width])
         };
-        let block_table = |(table, start): (&HostBlockTable, &usize)| BlockTable {
-            buffer: buffer.slice(4 * start, buffer.bytes - 4 * start),
-            rows,
-            block_size: table.block_size,
-            max_keys: max_keys(table).max(1),
+        let block_table = |(table, start): (&HostBlockTable, &usize)| {
+            let buffer = buffer.slice(4 * start, buffer.bytes - 4 * start);
+            BlockTable::new(buffer, rows, table.block_size, max_keys(table).max(1))
         };
         let tables = self
             .block_tables

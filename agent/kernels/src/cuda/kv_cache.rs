@@ -7,11 +7,11 @@ use burn::tensor::{Bytes, DType, Tensor};
 use cubecl::prelude::*;
 
 use super::gpu::{Gpu, GpuBuffer, NO_INDEX, WARPS_PER_BLOCK, element_type, grid};
+use super::nvidia::launch_dependents;
 use super::rows::{norm_scale, rope_terms};
 use super::step::GpuAttentionMetadata;
-use crate::{
-    BLOCK_TOKENS, GqaShape, KvCacheFormat, MlaProjectedInputs, MlaShape, QkNorms, gpu_counters,
-};
+use super::tensor_cores::AttentionPlans;
+use crate::{BLOCK_TOKENS, GqaShape, KvCacheFormat, QkNorms, gpu_counters};
 
 /// A layer's KV cache on a GPU, `[blocks, block_size, slot_len]`.
 #[derive(Debug)]
@@ -32,13 +32,24 @@ pub struct BlockTable {
     /// For each row, its number of keys and where its list of blocks begins; then the lists. A padding row has no keys.
     pub(super) buffer: GpuBuffer,
     pub(super) rows: usize,
-    /// The consecutive slots that one item of a list stands for: a whole KV block, or 1. The `.cu` files call it `RUN`.
+    /// The consecutive slots that one item of a list stands for: a whole KV block, or 1.
     pub(super) block_size: usize,
     /// No row has more keys.
     pub(super) max_keys: usize,
+    pub(super) plans: AttentionPlans,
 }
 
 impl BlockTable {
+    pub(super) fn new(buffer: GpuBuffer, rows: usize, block_size: usize, max_keys: usize) -> Self {
+        Self {
+            buffer,
+            rows,
+            block_size,
+            max_keys,
+            plans: AttentionPlans::default(),
+        }
+    }
+
     /// Lists the slots of each row one by one.
     pub fn from_slot_lists(gpu: &Gpu, lists: &[Vec<u32>]) -> Self {
         let mut table = Vec::new();
@@ -50,24 +61,15 @@ impl BlockTable {
         table.extend(lists.iter().flatten());
         let buffer = gpu.alloc_growing(table.len());
         gpu.client.write(&buffer.handle, Bytes::from_elems(table));
-        Self {
-            buffer,
-            rows: lists.len(),
-            block_size: 1,
-            max_keys: lists.iter().map(Vec::len).max().unwrap_or(0),
-        }
+        let max_keys = lists.iter().map(Vec::len).max().unwrap_or(0);
+        Self::new(buffer, lists.len(), 1, max_keys)
     }
 
     /// One row with the first `count` slots of a cache, in blocks of `block_size`.
     pub fn contiguous(gpu: &Gpu, count: usize, block_size: usize) -> Self {
         let blocks = 0..count.div_ceil(block_size) as u32;
         let table = [count as u32, 2].into_iter().chain(blocks);
-        Self {
-            buffer: gpu.upload_words(table.collect()),
-            rows: 1,
-            block_size,
-            max_keys: count,
-        }
+        Self::new(gpu.upload_words(table.collect()), 1, block_size, count)
     }
 
     /// Waits for the list of the first row, and returns it.
@@ -242,43 +244,6 @@ impl GpuKvCache {
     }
 }
 
-impl Gpu {
-    /// See [`crate::DeviceOps::prepare_mla`].
-    pub fn prepare_mla(
-        &self,
-        shape: MlaShape,
-        projections: MlaProjectedInputs<'_>,
-        metadata: &GpuAttentionMetadata,
-    ) -> (Tensor<3>, Tensor<2>) {
-        let [rows, heads, query_width] = projections.queries.dims();
-        let queries = self.empty(rows * heads * shape.key_dim);
-        let new_kv = self.empty(rows * shape.key_dim);
-        gpu_counters::record_traffic(queries.bytes + new_kv.bytes, queries.bytes + new_kv.bytes);
-        join_latent::launch(
-            &self.client,
-            grid(rows, heads + 1, 1),
-            self.block_dim(),
-            GpuBuffer::from_tensor(projections.absorbed).arg(),
-            GpuBuffer::from_tensor(projections.queries).arg(),
-            GpuBuffer::from_tensor(projections.kv).arg(),
-            GpuBuffer::from_tensor(projections.norm_weight.clone()).arg(),
-            metadata.cos_sin.arg(),
-            queries.arg(),
-            new_kv.arg(),
-            query_width,
-            shape.value_dim,
-            metadata.rope_pairs,
-            projections.epsilon,
-            projections.interleaved,
-            self.warp_size,
-        );
-        (
-            self.wrap(queries, [rows, heads, shape.key_dim]),
-            self.wrap(new_kv, [rows, shape.key_dim]),
-        )
-    }
-}
-
 /// The number of keys of a row.
 #[cube]
 pub fn key_count(table: &[u32], row: usize) -> usize {
@@ -328,6 +293,7 @@ fn split_heads<C: Float>(
     #[comptime] warp_size: usize,
     #[define(C)] _type: ElemType,
 ) {
+    launch_dependents();
     let row = CUBE_POS_Y as usize;
     let head = ABSOLUTE_POS_X as usize / warp_size;
     let count = key_count(table, row);
@@ -362,81 +328,6 @@ fn split_heads<C: Float>(
             cache[(2 * head_slot + (head - heads) / kv_heads) * dim + channel] =
                 C::cast_from(value);
         }
-    }
-}
-
-/// A thread block takes one head of the queries; one more takes the new key.
-#[cube(launch)]
-fn join_latent(
-    absorbed: &[f32],
-    q: &[f32],
-    kv: &[f32],
-    norm_weight: &[f32],
-    cos_sin: &[f32],
-    queries: &mut [f32],
-    new_kv: &mut [f32],
-    query_width: usize,
-    latent_dim: usize,
-    rope_pairs: usize,
-    epsilon: f32,
-    #[comptime] interleaved: bool,
-    #[comptime] warp_size: usize,
-) {
-    let row = CUBE_POS_X as usize;
-    let heads = CUBE_COUNT_Y as usize - 1;
-    let key_dim = latent_dim + 2 * rope_pairs;
-    if CUBE_POS_Y as usize == heads {
-        let start = row * key_dim;
-        let scale = norm_scale(kv, start, latent_dim, 0.0f32, epsilon, warp_size);
-        for column in range_stepped(UNIT_POS as usize, latent_dim, CUBE_DIM as usize) {
-            new_kv[start + column] = kv[start + column] * scale * norm_weight[column];
-        }
-        rope_into(
-            kv,
-            start + latent_dim,
-            new_kv,
-            start + latent_dim,
-            cos_sin,
-            rope_pairs,
-            interleaved,
-        );
-    } else {
-        let head = row * heads + CUBE_POS_Y as usize;
-        for column in range_stepped(UNIT_POS as usize, latent_dim, CUBE_DIM as usize) {
-            queries[head * key_dim + column] = absorbed[head * latent_dim + column];
-        }
-        let from = (head + 1) * query_width - 2 * rope_pairs;
-        rope_into(
-            q,
-            from,
-            queries,
-            head * key_dim + latent_dim,
-            cos_sin,
-            rope_pairs,
-            interleaved,
-        );
-    }
-}
-
-#[cube]
-fn rope_into(
-    x: &[f32],
-    from: usize,
-    out: &mut [f32],
-    to: usize,
-    cos_sin: &[f32],
-    rope_pairs: usize,
-    #[comptime] interleaved: bool,
-) {
-    for channel in range_stepped(UNIT_POS as usize, 2 * rope_pairs, CUBE_DIM as usize) {
-        let (partner, cos, sin) = rope_terms(
-            cos_sin,
-            CUBE_POS_X as usize,
-            channel,
-            rope_pairs,
-            interleaved,
-        );
-        out[to + channel] = fma(x[from + channel], cos, x[from + partner] * sin);
     }
 }
 

@@ -5,14 +5,20 @@
 //! it has a gate and its up projection. The RMSNorm before the matmul and the epilogue after it are fused into the same
 //! kernel.
 
-use burn::tensor::Tensor;
+use burn::tensor::{DType, Tensor};
 use cubecl::prelude::*;
 
 use super::gpu::{GpuBuffer, NO_INDEX, WARPS_PER_BLOCK, grid};
 use super::matmul_check::{MatmulFusion, MatmulKernel};
 use super::matrix::{GpuMatrix, WEIGHTS_PER_THREAD_LOAD, WeightEncoding, dequantize, stored_rows};
 use super::nvidia::{claim_registers, converge};
+use super::prequantized::RowExperts;
+use super::tensor_cores::RopeAndStore;
 use crate::{LinearInput, gpu_counters};
+
+/// Which tile a step takes is hard to foresee. So the first step with this many rows, which is a part of the warm-up,
+/// has all tiles compiled and checked.
+const MIN_ROWS_TO_CHECK_ALL_TILES: usize = 1024;
 
 /// The outputs that a warp computes from each half of a matrix.
 const OUTPUT_PAIRS_PER_WARP: usize = 2;
@@ -26,9 +32,12 @@ pub enum MatmulEpilogue {
     Residual(Tensor<2>),
     /// Computes `silu(gate) * up` from the two halves, whose magnitudes have this limit.
     SwiGlu(Option<f32>),
+    /// Only on tensor cores.
+    RopeAndStore(RopeAndStore),
 }
 
 /// Which matrix of a stack multiplies which row of the input.
+#[derive(Clone, Copy)]
 pub(super) enum RowToMatrixMapping<'a> {
     /// Row `i` is multiplied by matrix `i % count`.
     RoundRobin,
@@ -37,6 +46,12 @@ pub(super) enum RowToMatrixMapping<'a> {
     Tiles {
         table: &'a GpuBuffer,
         tile_rows: usize,
+        repeats: usize,
+        mean_rows: f32,
+    },
+    /// Each row of the result is a tile, whose matrix is its expert. Only on tensor cores.
+    Picks {
+        experts: RowExperts<'a>,
         repeats: usize,
         mean_rows: f32,
     },
@@ -75,15 +90,27 @@ impl GpuMatrix {
     /// Applies the layer. `x` is `[rows, inputs]`. Returns `[rows, outputs]`, or half as many outputs
     /// after a gate.
     pub fn forward(&self, x: LinearInput, epilogue: MatmulEpilogue) -> Tensor<2> {
-        let x = self.permute_input(x, None);
-        self.matmul(x, epilogue)
+        self.forward_as(x, epilogue, DType::F32)
     }
 
-    /// See [`crate::PerHeadLinear::forward`].
-    pub fn forward_per_head(&self, x: Tensor<3>) -> Tensor<3> {
+    /// Like [`GpuMatrix::forward`]; see [`crate::Linear::forward_as`].
+    pub fn forward_as(&self, x: LinearInput, epilogue: MatmulEpilogue, dtype: DType) -> Tensor<2> {
+        let x = self.permute_input(x, None);
+        let fusion = self.fusion(&x, &epilogue, dtype);
+        let kernel = self.select_kernel(x.rows.dims()[0] / self.matrices, false, fusion);
+        self.launch(
+            kernel,
+            x,
+            RowToMatrixMapping::RoundRobin,
+            (epilogue, fusion.output_dtype),
+        )
+    }
+
+    /// See [`crate::PerHeadLinear::forward_as`].
+    pub fn forward_per_head(&self, x: Tensor<3>, dtype: DType) -> Tensor<3> {
         let [rows, heads, width] = x.dims();
         let x = x.reshape([rows * heads, width]).into();
-        let y = self.matmul(self.permute_input(x, None), MatmulEpilogue::None);
+        let y = self.forward_as(x, MatmulEpilogue::None, dtype);
         y.reshape([rows, heads, self.outputs])
     }
 
@@ -133,6 +160,9 @@ impl GpuMatrix {
             has_tile_table,
             tile_rows: self.tensor_core_tile_rows(rows, has_tile_table),
         };
+        if rows * self.matrices >= MIN_ROWS_TO_CHECK_ALL_TILES * self.token_matrices {
+            self.check_tiles(has_tile_table, fusion);
+        }
         if self.can_use_tensor_cores() && self.check_tensor_cores(tensor_core_kernel, fusion) {
             return tensor_core_kernel;
         }
@@ -145,26 +175,25 @@ impl GpuMatrix {
         portable
     }
 
-    fn matmul(&self, x: LinearInput, epilogue: MatmulEpilogue) -> Tensor<2> {
-        let kernel = self.select_kernel(
-            x.rows.dims()[0] / self.matrices,
-            false,
-            MatmulFusion::of(&x, &epilogue),
-        );
-        self.launch(kernel, x, RowToMatrixMapping::RoundRobin, epilogue)
+    /// The rows of the tile for `x`, if the tensor cores pass their check with it.
+    pub(super) fn checked_tile_rows(&self, x: &LinearInput) -> Option<usize> {
+        let fusion = self.fusion(x, &MatmulEpilogue::None, DType::F32);
+        let kernel = self.select_kernel(x.rows.dims()[0], false, fusion);
+        kernel.uses_tensor_cores.then_some(kernel.tile_rows)
     }
 
+    /// `output` is the epilogue, and the type of the result on tensor cores.
     pub(super) fn launch(
         &self,
         kernel: MatmulKernel,
         x: LinearInput,
         mapping: RowToMatrixMapping<'_>,
-        epilogue: MatmulEpilogue,
+        output: (MatmulEpilogue, DType),
     ) -> Tensor<2> {
         if kernel.uses_tensor_cores {
-            self.matmul_on_tensor_cores(x, mapping, epilogue, kernel.tile_rows, None)
+            self.matmul_on_tensor_cores(x, mapping, output, kernel.tile_rows, None)
         } else {
-            self.matmul_portable(x, mapping, epilogue)
+            self.matmul_portable(x, mapping, output.0)
         }
     }
 
@@ -205,6 +234,7 @@ impl GpuMatrix {
                 let tiles = table.bytes / 4 / (1 + size);
                 (Some(table), size, repeats, grid(tiles, thread_blocks, 1))
             }
+            RowToMatrixMapping::Picks { .. } => unreachable!("the portable kernel gets a table"),
         };
         let rows = rows * repeats;
         let epsilon = x.norm.as_ref().map(|norm| norm.epsilon);
@@ -215,6 +245,7 @@ impl GpuMatrix {
             residual,
             swiglu_limit,
             outputs,
+            ..
         } = epilogue.into_args(self.outputs);
         let out = gpu.empty(rows * outputs);
         let halves = self.half_args();
@@ -281,6 +312,7 @@ pub(super) struct EpilogueArgs {
     pub residual: Option<GpuBuffer>,
     /// `None` unless the epilogue is a SwiGLU.
     pub swiglu_limit: Option<f32>,
+    pub rope: Option<RopeAndStore>,
     /// The width of the result.
     pub outputs: usize,
 }
@@ -288,21 +320,27 @@ pub(super) struct EpilogueArgs {
 impl MatmulEpilogue {
     /// `outputs` is the width of the matmul's own result.
     pub(super) fn into_args(self, outputs: usize) -> EpilogueArgs {
+        let plain = EpilogueArgs {
+            residual: None,
+            swiglu_limit: None,
+            rope: None,
+            outputs,
+        };
         match self {
-            Self::None => EpilogueArgs {
-                residual: None,
-                swiglu_limit: None,
-                outputs,
-            },
+            Self::None => plain,
             Self::Residual(residual) => EpilogueArgs {
                 residual: Some(GpuBuffer::from_tensor(residual)),
-                swiglu_limit: None,
-                outputs,
+                ..plain
             },
             Self::SwiGlu(swiglu_limit) => EpilogueArgs {
-                residual: None,
                 swiglu_limit: Some(swiglu_limit.unwrap_or(f32::MAX)),
                 outputs: outputs / 2,
+                ..plain
+            },
+            Self::RopeAndStore(rope) => EpilogueArgs {
+                outputs: rope.query_width(),
+                rope: Some(rope),
+                ..plain
             },
         }
     }

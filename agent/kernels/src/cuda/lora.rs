@@ -88,6 +88,14 @@ impl Gpu {
     /// See [`crate::DeviceOps::swiglu`]. It gives the same bits as the matmul's SwiGLU epilogue, so a sequence is not
     /// affected by the adapters of others.
     pub fn swiglu(&self, gate_up: Tensor<2>) -> Tensor<2> {
+        if self.can_use_matmul_swiglu() {
+            self.swiglu_like_matmul(gate_up)
+        } else {
+            self.swiglu_portable(gate_up)
+        }
+    }
+
+    pub(super) fn swiglu_portable(&self, gate_up: Tensor<2>) -> Tensor<2> {
         let [rows, gate_up_width] = gate_up.dims();
         let out = self.empty(rows * gate_up_width / 2);
         gpu_counters::record_traffic(2 * out.bytes, out.bytes);

@@ -3,9 +3,10 @@
 //! The GPU computes all of it. The CPU reads some rows of weights back, dequantizes them with code of its own, and
 //! computes a sample of the results in f64.
 //!
-//! In a long prefill, the tensor-core kernel adds a column's K splits in one thread block; in a small batch, a second
-//! kernel adds them. The check takes one tile, and has some of its columns added in each way.
+//! The tensor-core kernel must also give the same bits whichever block adds a column's K splits, and the bits of its
+//! smallest tile.
 
+use burn::tensor::DType;
 use half::{bf16, f16};
 use izar_formats::model::minifloat::{e2m1, e4m3};
 
@@ -13,6 +14,7 @@ use super::check::{KernelCheckKey, compare, seeded_values};
 use super::gpu::GpuBuffer;
 use super::linear::{MatmulEpilogue, RowToMatrixMapping};
 use super::matrix::{GpuMatrix, WEIGHTS_PER_THREAD_LOAD, WeightEncoding, stored_rows};
+use super::tensor_cores::ColumnMode;
 use crate::linear::PendingNorm;
 use crate::{LinearInput, host, values};
 
@@ -42,6 +44,8 @@ pub struct MatmulFusion {
     has_norm: bool,
     has_residual: bool,
     has_swiglu: bool,
+    /// Only on tensor cores.
+    pub output_dtype: DType,
 }
 
 /// Matmuls with one signature run the same code with the same sizes.
@@ -61,23 +65,57 @@ struct ValueWithErrorBound {
     bound: f64,
 }
 
-impl MatmulFusion {
-    pub fn of(x: &LinearInput, epilogue: &MatmulEpilogue) -> Self {
-        Self {
-            input_stride: x.rows.dims()[1],
-            has_norm: x.norm.is_some(),
-            has_residual: matches!(epilogue, MatmulEpilogue::Residual(_)),
-            has_swiglu: matches!(epilogue, MatmulEpilogue::SwiGlu(_)),
-        }
-    }
+/// The seeded operands of a check. Those for fewer rows are the first of those for more.
+struct CheckOperands {
+    rows: usize,
+    x: Vec<f32>,
+    norm_weight: Option<Vec<f32>>,
+    residual: Option<Vec<f32>>,
 }
 
 impl GpuMatrix {
+    /// The result gets `dtype` only if its rows fill whole units of 16 bytes.
+    pub(super) fn fusion(
+        &self,
+        x: &LinearInput,
+        epilogue: &MatmulEpilogue,
+        dtype: DType,
+    ) -> MatmulFusion {
+        let has_swiglu = matches!(epilogue, MatmulEpilogue::SwiGlu(_));
+        let is_aligned = self.outputs.is_multiple_of(if has_swiglu { 16 } else { 8 });
+        MatmulFusion {
+            input_stride: x.rows.dims()[1],
+            has_norm: x.norm.is_some(),
+            has_residual: matches!(epilogue, MatmulEpilogue::Residual(_)),
+            has_swiglu,
+            output_dtype: if is_aligned { dtype } else { DType::F32 },
+        }
+    }
+
+    /// Checks the tensor cores with every size of tile, for such an input and epilogue.
+    pub(crate) fn check_all_tiles(&self, x: &LinearInput, epilogue: &MatmulEpilogue) {
+        self.check_tiles(false, self.fusion(x, epilogue, DType::F32));
+    }
+
+    pub(super) fn check_tiles(&self, has_tile_table: bool, fusion: MatmulFusion) {
+        for tile_rows in self.tile_sizes().filter(|_| self.can_use_tensor_cores()) {
+            let kernel = MatmulKernel {
+                uses_tensor_cores: true,
+                has_tile_table,
+                tile_rows,
+            };
+            self.check_tensor_cores(kernel, fusion);
+        }
+    }
+
     /// Returns whether tensor cores compute this matmul correctly. If not, the GPU stops using them.
     pub(super) fn check_tensor_cores(&self, kernel: MatmulKernel, fusion: MatmulFusion) -> bool {
         self.gpu.verify_tensor_cores(
             self.check_key(Some((kernel, fusion))),
-            format_args!("a product of {} rows with {self}", kernel.tile_rows),
+            format_args!(
+                "the kernel matmul, with {} rows and {self},",
+                kernel.tile_rows
+            ),
             || self.compare_matmul(kernel, fusion),
         )
     }
@@ -120,85 +158,119 @@ impl GpuMatrix {
     }
 
     fn compare_matmul(&self, kernel: MatmulKernel, fusion: MatmulFusion) -> Result<(), String> {
+        let operands = self.check_operands(kernel, fusion);
+        let sample = spread_indexes(operands.rows, MATMUL_CHECK_SAMPLE_ROWS);
+        let got = self.launch_for_check(kernel, fusion, &operands, ColumnMode::Whole, &sample);
         if !kernel.uses_tensor_cores {
-            return self.compare_launch(kernel, fusion, None, &[]);
+            return self.compare_with_cpu(
+                kernel,
+                fusion,
+                operands,
+                sample.into_iter().zip(got),
+                &[],
+            );
         }
-        let (launches, outputs) = self.check_cases(kernel.has_tile_table);
-        launches.into_iter().try_for_each(|whole_columns| {
-            self.compare_launch(kernel, fusion, Some(whole_columns), &outputs)
-        })
+
+        let (has_k_splits, outputs) = self.check_cases();
+        let bits = |rows: &[Vec<f32>]| {
+            rows.iter()
+                .flatten()
+                .map(|x| x.to_bits())
+                .collect::<Vec<_>>()
+        };
+        let split = has_k_splits
+            .then(|| self.launch_for_check(kernel, fusion, &operands, ColumnMode::Split, &sample));
+        self.compare_with_cpu(
+            kernel,
+            fusion,
+            operands,
+            sample.into_iter().zip(got.clone()),
+            &outputs,
+        )?;
+        if split.is_some_and(|split| bits(&split) != bits(&got)) {
+            return Err("its bits depend on which block adds the K splits".to_owned());
+        }
+        let smallest = MatmulKernel {
+            tile_rows: self.tile_sizes().next().unwrap_or(kernel.tile_rows),
+            ..kernel
+        };
+        if smallest != kernel {
+            let operands = self.check_operands(smallest, fusion);
+            if bits(&self.launch_for_check(smallest, fusion, &operands, ColumnMode::Whole, &[0]))
+                != bits(&got[..1])
+            {
+                return Err(format!(
+                    "its bits differ from those with {} rows",
+                    smallest.tile_rows
+                ));
+            }
+        }
+        Ok(())
     }
 
-    /// `whole_columns` is for [`GpuMatrix::matmul_on_tensor_cores`]. The sample includes the `required_outputs`.
-    fn compare_launch(
-        &self,
-        kernel: MatmulKernel,
-        fusion: MatmulFusion,
-        whole_columns: Option<usize>,
-        required_outputs: &[usize],
-    ) -> Result<(), String> {
+    /// One tile for each matrix, or two tiles of a table.
+    fn check_operands(&self, kernel: MatmulKernel, fusion: MatmulFusion) -> CheckOperands {
         let rows = kernel.tile_rows
             * if kernel.has_tile_table {
                 2
             } else {
                 self.matrices
             };
-        let gpu = &self.gpu;
-        let width = fusion.input_stride;
-        let outputs = self.outputs / if fusion.has_swiglu { 2 } else { 1 };
-        let mut x = seeded_values(rows * width, 1);
-        let norm_weight = fusion.has_norm.then(|| seeded_values(width, 2));
-        let residual = fusion
-            .has_residual
-            .then(|| seeded_values(rows * outputs, 3));
-        let input = LinearInput {
-            rows: gpu.tensor(x.clone(), [rows, width]),
-            norm: norm_weight.clone().map(|norm_weight| PendingNorm {
-                weight: gpu.tensor(norm_weight, [width]),
-                epsilon: MATMUL_CHECK_NORM_EPSILON,
-            }),
-        };
-        let epilogue = match residual.clone() {
-            Some(residual) => MatmulEpilogue::Residual(gpu.tensor(residual, [rows, outputs])),
-            None if fusion.has_swiglu => MatmulEpilogue::SwiGlu(Some(MATMUL_CHECK_SWIGLU_CLAMP)),
-            None => MatmulEpilogue::None,
-        };
-        let result = self.launch_for_check(kernel, input, epilogue, whole_columns);
-
-        if let Some(norm_weight) = norm_weight {
-            host::rms_norm(&mut x, &norm_weight, MATMUL_CHECK_NORM_EPSILON);
+        CheckOperands {
+            rows,
+            x: seeded_values(rows * fusion.input_stride, 1),
+            norm_weight: fusion
+                .has_norm
+                .then(|| seeded_values(fusion.input_stride, 2)),
+            residual: fusion
+                .has_residual
+                .then(|| seeded_values(rows * self.outputs, 3)),
         }
-        let bias = self.bias.as_ref().map(|bias| gpu.read(bias));
+    }
+
+    /// Compares a sample of the outputs in `got_rows`, which includes the `required_outputs`.
+    fn compare_with_cpu(
+        &self,
+        kernel: MatmulKernel,
+        fusion: MatmulFusion,
+        mut operands: CheckOperands,
+        got_rows: impl Iterator<Item = (usize, Vec<f32>)>,
+        required_outputs: &[usize],
+    ) -> Result<(), String> {
+        if let Some(norm_weight) = &operands.norm_weight {
+            host::rms_norm(&mut operands.x, norm_weight, MATMUL_CHECK_NORM_EPSILON);
+        }
+        let bias = self.bias.as_ref().map(|bias| self.gpu.read(bias));
         let mut weights = std::collections::HashMap::new();
-        for row in spread_indexes(rows, MATMUL_CHECK_SAMPLE_ROWS) {
-            let got = gpu.read_bytes(&result, 4 * row * outputs, 4 * outputs);
+        for (row, got) in got_rows {
+            let outputs = got.len();
             let matrix = self.matrix_for_row(kernel, row);
+            let x = &operands.x[row * fusion.input_stride..];
             let mut sum = |output: usize| {
                 let read = || self.read_row(matrix, output);
                 let weights = weights.entry((matrix, output)).or_insert_with(read);
-                ValueWithErrorBound::dot(weights, &x[row * width..], self.tolerance(kernel))
+                let residual = operands
+                    .residual
+                    .as_ref()
+                    .map(|rows| rows[row * outputs + output]);
+                ValueWithErrorBound::dot(weights, x, self.tolerance(kernel))
                     .plus(
                         bias.as_ref()
                             .map_or(0.0, |bias| f32::from_bits(bias[output])),
                     )
-                    .plus(
-                        residual
-                            .as_ref()
-                            .map_or(0.0, |residual_rows| residual_rows[row * outputs + output]),
-                    )
+                    .plus(residual.unwrap_or(0.0))
             };
-            for output in spread_indexes(outputs, MATMUL_CHECK_SAMPLE_OUTPUTS)
-                .into_iter()
-                .chain(required_outputs.iter().copied())
-            {
-                let expected = if fusion.has_swiglu {
-                    sum(output).swiglu(sum(outputs + output))
-                } else {
-                    sum(output)
-                };
-                let got = f32::from_le_bytes(got.as_chunks().0[output]);
-                if !expected.allows(got) {
-                    let expected = expected.value as f32;
+            let sample = spread_indexes(outputs, MATMUL_CHECK_SAMPLE_OUTPUTS);
+            for &output in sample.iter().chain(required_outputs) {
+                let mut expected = sum(output);
+                if fusion.has_swiglu {
+                    expected = expected.swiglu(sum(outputs + output));
+                }
+                if kernel.uses_tensor_cores && fusion.output_dtype != DType::F32 {
+                    expected.bound += expected.value.abs() * bf16::EPSILON.to_f64();
+                }
+                if !expected.allows(got[output]) {
+                    let (got, expected) = (got[output], expected.value as f32);
                     return Err(format!(
                         "output {output} of row {row} is {got:?}, not {expected:?}"
                     ));
@@ -208,21 +280,36 @@ impl GpuMatrix {
         Ok(())
     }
 
+    /// Returns the rows of the result that are in the `sample`. The portable kernel has no `mode`.
     fn launch_for_check(
         &self,
         kernel: MatmulKernel,
-        x: LinearInput,
-        epilogue: MatmulEpilogue,
-        whole_columns: Option<usize>,
-    ) -> GpuBuffer {
+        fusion: MatmulFusion,
+        operands: &CheckOperands,
+        mode: ColumnMode,
+        sample: &[usize],
+    ) -> Vec<Vec<f32>> {
+        let gpu = &self.gpu;
+        let width = fusion.input_stride;
+        let norm =
+            |weight| PendingNorm::new(gpu.tensor(weight, [width]), MATMUL_CHECK_NORM_EPSILON);
+        let x = LinearInput {
+            rows: gpu.tensor(operands.x.clone(), [operands.rows, width]),
+            norm: operands.norm_weight.clone().map(norm),
+        };
+        let epilogue = match operands.residual.clone() {
+            Some(residual) => {
+                MatmulEpilogue::Residual(gpu.tensor(residual, [operands.rows, self.outputs]))
+            }
+            None if fusion.has_swiglu => MatmulEpilogue::SwiGlu(Some(MATMUL_CHECK_SWIGLU_CLAMP)),
+            None => MatmulEpilogue::None,
+        };
         let tile_rows = kernel.tile_rows;
         let tile = |first| {
             std::iter::once(self.matrix_for_row(kernel, first)).chain(first..first + tile_rows)
         };
         let words = [tile_rows, 0].into_iter().flat_map(tile);
-        let table = &self
-            .gpu
-            .upload_words(words.map(|word| word as u32).collect());
+        let table = &gpu.upload_words(words.map(|word| word as u32).collect());
         let mapping = if kernel.has_tile_table {
             RowToMatrixMapping::Tiles {
                 table,
@@ -233,10 +320,26 @@ impl GpuMatrix {
         } else {
             RowToMatrixMapping::RoundRobin
         };
-        GpuBuffer::from_tensor(match whole_columns {
-            Some(_) => self.matmul_on_tensor_cores(x, mapping, epilogue, tile_rows, whole_columns),
-            None => self.launch(kernel, x, mapping, epilogue),
-        })
+        let output = (epilogue, fusion.output_dtype);
+        let result = if kernel.uses_tensor_cores {
+            self.matmul_on_tensor_cores(x, mapping, output, tile_rows, Some(mode))
+        } else {
+            self.launch(kernel, x, mapping, output)
+        };
+
+        let dtype = result.dtype();
+        let row_bytes = result.dims()[1] * dtype.size();
+        let result = GpuBuffer::from_any_tensor(result);
+        let number = |bytes: &[u8]| match dtype {
+            DType::F16 => f16::from_le_bytes(bytes.as_chunks().0[0]).to_f32(),
+            DType::BF16 => bf16::from_le_bytes(bytes.as_chunks().0[0]).to_f32(),
+            _ => f32::from_le_bytes(bytes.as_chunks().0[0]),
+        };
+        let read_row = |row: &usize| {
+            let bytes = gpu.read_bytes(&result, row * row_bytes, row_bytes);
+            bytes.chunks_exact(dtype.size()).map(number).collect()
+        };
+        sample.iter().map(read_row).collect()
     }
 
     /// The matrix of a stack that multiplies a row. The two tiles take the first and the last.
@@ -261,7 +364,7 @@ impl GpuMatrix {
     /// Reads the weights of one output from the GPU.
     fn read_row(&self, matrix: usize, output: usize) -> Vec<f32> {
         let encoding = self.encoding;
-        let padded = self.row_packs() * WEIGHTS_PER_THREAD_LOAD;
+        let padded = self.stored_inputs();
         let row = matrix * stored_rows(self.outputs) + output;
         let (part, skipped) = match self.outputs.div_ceil(2) {
             half if self.codes.len() > 1 && output >= half => (1, half),
@@ -284,22 +387,29 @@ impl GpuMatrix {
         let weight = |at: usize| {
             let group = at / encoding.group_size() * WEIGHTS_PER_THREAD_LOAD
                 + row % WEIGHTS_PER_THREAD_LOAD;
-            let nibble = || f32::from(codes[at / 2] >> (4 * (at % 2)) & 15);
-            let affine =
-                |code: f32| code * f32_at(&scales, 2 * group) + f32_at(&scales, 2 * group + 1);
+            // Within 16 bytes, the word is that of the pair, the half that of its member, and the rest that of the pack.
+            let bits = encoding.bits();
+            let unit_weights = 128 / bits;
+            let bit = at / unit_weights * 128 + at % 8 * 16 + at % unit_weights / 8 * bits;
+            let code = || codes[bit / 8] >> (bit % 8) & (u8::MAX >> (8 - bits));
             match encoding {
                 WeightEncoding::F32 => f32_at(&codes, at),
                 WeightEncoding::F16 => f16_at(&codes, at),
                 WeightEncoding::Bf16 => bf16::from_le_bytes(codes.as_chunks().0[at]).to_f32(),
-                WeightEncoding::Int8 => (f32::from(codes[at]) - 128.0) * f16_at(&scales, group),
+                WeightEncoding::Int8 => (f32::from(code()) - 128.0) * f16_at(&scales, group),
                 WeightEncoding::Int4 => {
-                    nibble() * f16_at(&scales, 2 * group) + f16_at(&scales, 2 * group + 1)
+                    f32::from(code()) * f16_at(&scales, 2 * group) + f16_at(&scales, 2 * group + 1)
                 }
-                WeightEncoding::Nibbles(_) => affine(nibble()),
-                WeightEncoding::Bytes(_) => affine(codes[at].into()),
-                WeightEncoding::Fp8(_) => e4m3(codes[at]) * f32_at(&scales, group),
+                WeightEncoding::Nibbles(_) | WeightEncoding::Bytes(_) => {
+                    f32::from(code()) * f32_at(&scales, 2 * group) + f32_at(&scales, 2 * group + 1)
+                }
+                WeightEncoding::ZeroPointNibbles(_) | WeightEncoding::ZeroPointBytes(_) => {
+                    let [zero, a, b, c] = scales.as_chunks().0[group];
+                    (f32::from(code()) - f32::from(zero)) * f32::from_le_bytes([0, a, b, c])
+                }
+                WeightEncoding::Fp8(_) => e4m3(code()) * f32_at(&scales, group),
                 WeightEncoding::Fp4 => {
-                    e2m1(codes[at / 2])[at % 2] * f32::from_bits(u32::from(scales[group]) << 23)
+                    e2m1(code())[0] * f32::from_bits(u32::from(scales[group]) << 23)
                 }
             }
         };

@@ -3,11 +3,13 @@
 //! Weights are `[outputs, inputs]`, row-major, and are read in *packs* of eight consecutive weights. Rows are padded to
 //! whole groups of inputs that share a scale. An A100 has no units for FP8 or FP4, so their bits are moved into place
 //! with integer instructions. The scales of eight consecutive rows are interleaved, because the tensor cores take those
-//! rows together.
+//! rows together. So are the codes within every 16 bytes: a word has the pair `2 t, 2 t + 1` of each of their packs, which
+//! is what lane `t` of a fragment needs.
 
 use burn::tensor::DType;
 use cubecl::prelude::*;
 use half::slice::HalfFloatSliceExt;
+use izar_formats::model::quantized::GroupScale;
 use izar_formats::model::weights::RawDtype;
 use rayon::prelude::*;
 
@@ -31,6 +33,8 @@ pub struct GpuMatrix {
     pub(super) outputs: usize,
     pub(super) inputs: usize,
     pub(super) matrices: usize,
+    /// About how many of them multiply one token.
+    pub(super) token_matrices: usize,
     /// One buffer, or one for each half of the outputs.
     pub(super) codes: Vec<GpuBuffer>,
     pub(super) scales: GpuBuffer,
@@ -73,6 +77,10 @@ pub enum WeightEncoding {
     Nibbles(usize),
     /// Unsigned bytes, and an f32 scale and offset for each group of this size.
     Bytes(usize),
+    /// Nibbles, and an f32 scale for each group of this size. The scale's lowest byte is the zero point.
+    ZeroPointNibbles(usize),
+    /// Like [`WeightEncoding::ZeroPointNibbles`], with unsigned bytes.
+    ZeroPointBytes(usize),
 }
 
 /// Writes the codes and the scales of an output.
@@ -98,24 +106,33 @@ impl GpuMatrix {
         Self::encode_and_upload(gpu, encoding, [outputs, inputs], &encode_row, bias)
     }
 
-    /// A matrix in [`WeightEncoding::Nibbles`] or [`WeightEncoding::Bytes`]. For each output, `row` fills in a code for
-    /// each input, and a scale and an offset for each group.
+    /// A matrix in one of the encodings for a checkpoint's integers. For each output, `row` fills in a code for each
+    /// input, and a scale for each group.
     pub fn from_integers(
         gpu: &Gpu,
         encoding: WeightEncoding,
         shape: [usize; 2],
-        row: impl Fn(usize, &mut [u8], &mut [[f32; 2]]) + Sync,
+        row: impl Fn(usize, &mut [u8], &mut [GroupScale]) + Sync,
         bias: Option<Vec<f32>>,
     ) -> Self {
         let encode_row = |output, codes: &mut [u8], scales: &mut [u8]| {
-            let mut factors = vec![[0.0; 2]; shape[1].div_ceil(encoding.group_size())];
-            let mut values = vec![0; factors.len() * encoding.group_size()];
-            row(output, &mut values[..shape[1]], &mut factors);
-            match encoding {
-                WeightEncoding::Nibbles(_) => pack_nibbles(&values, codes),
+            let zero = GroupScale::ZeroPoint {
+                scale: 0.0,
+                zero: 0,
+            };
+            let mut group_scales = vec![zero; shape[1].div_ceil(encoding.group_size())];
+            let mut values = vec![0; group_scales.len() * encoding.group_size()];
+            row(output, &mut values[..shape[1]], &mut group_scales);
+            match encoding.bits() {
+                4 => pack_nibbles(&values, codes),
                 _ => codes.copy_from_slice(&values),
             }
-            scales.copy_from_slice(f32::as_bytes(factors.as_flattened()));
+            for (to, group_scale) in scales
+                .chunks_exact_mut(encoding.scale_bytes())
+                .zip(group_scales)
+            {
+                encode_scale(group_scale, to);
+            }
         };
         Self::encode_and_upload(gpu, encoding, shape, &encode_row, bias)
     }
@@ -127,7 +144,7 @@ impl GpuMatrix {
         encode_row: &WeightRowEncoder<'_>,
         bias: Option<Vec<f32>>,
     ) -> Self {
-        let padded = inputs.next_multiple_of(encoding.group_size());
+        let padded = encoding.stored_inputs(inputs);
         let row_bytes = padded * encoding.bits() / 8;
         let scale_bytes = padded / encoding.group_size() * encoding.scale_bytes();
         let mut codes = vec![0; stored_rows(outputs) * row_bytes];
@@ -139,7 +156,10 @@ impl GpuMatrix {
             .zip(scales.par_chunks_mut(scale_bytes.max(1)))
             .take(filled)
             .enumerate()
-            .for_each(|(output, (codes, scales))| encode_row(output, codes, scales));
+            .for_each(|(output, (codes, scales))| {
+                encode_row(output, codes, scales);
+                interleave_codes(codes, encoding.bits());
+            });
         scales.truncate(stored_rows(outputs) * scale_bytes);
         scales
             .par_chunks_mut(WEIGHTS_PER_THREAD_LOAD * scale_bytes.max(1))
@@ -159,6 +179,7 @@ impl GpuMatrix {
             outputs,
             inputs,
             matrices: 1,
+            token_matrices: 1,
             permutation: None,
             codes: parts.into_iter().map(|part| gpu.upload(part)).collect(),
             scales: gpu.upload(&scales),
@@ -181,9 +202,14 @@ impl GpuMatrix {
             .map_or(self.inputs, |permutation| permutation.inputs)
     }
 
+    /// The weights in a stored row.
+    pub(super) fn stored_inputs(&self) -> usize {
+        self.encoding.stored_inputs(self.inputs)
+    }
+
     /// The packs in a stored row.
     pub(super) fn row_packs(&self) -> usize {
-        self.inputs.next_multiple_of(self.encoding.group_size()) / WEIGHTS_PER_THREAD_LOAD
+        self.stored_inputs() / WEIGHTS_PER_THREAD_LOAD
     }
 
     /// A matrix in one buffer returns that buffer for both halves.
@@ -237,6 +263,7 @@ impl MatrixStackBuilder {
         }
         let stacked = self.stacked.get_or_insert_with(|| GpuMatrix {
             matrices: self.count,
+            token_matrices: self.count,
             codes: vec![gpu.alloc_persistent(self.count * matrix.codes[0].bytes)],
             scales: gpu.alloc_persistent(self.count * matrix.scales.bytes),
             permutation: matrix
@@ -316,24 +343,36 @@ impl WeightEncoding {
         let types = match self {
             Self::F32 => [DType::F32, DType::U32],
             Self::F16 => [DType::F16, DType::U32],
-            Self::Bf16 | Self::Fp4 => [DType::U32, DType::U32],
+            Self::Bf16 | Self::Fp4 | Self::ZeroPointNibbles(_) | Self::ZeroPointBytes(_) => {
+                [DType::U32, DType::U32]
+            }
             Self::Int8 | Self::Int4 => [DType::U32, DType::F16],
             Self::Fp8(_) | Self::Nibbles(_) | Self::Bytes(_) => [DType::U32, DType::F32],
         };
         types.map(element_type)
     }
 
-    /// How many elements of the first of [`WeightEncoding::element_types`] hold a pack.
+    /// How many elements of the first of [`WeightEncoding::element_types`] a kernel reads for a pack.
     pub(super) fn pack_elements(self) -> usize {
-        self.bits() / self.element_types()[0].size()
+        self.bits().max(16) / self.element_types()[0].size()
+    }
+
+    /// A row is padded to whole groups, and to a multiple of 16 bytes.
+    fn stored_inputs(self, inputs: usize) -> usize {
+        let groups = if (self.group_size() * self.bits()).is_multiple_of(128) {
+            1
+        } else {
+            2
+        };
+        inputs.next_multiple_of(groups * self.group_size())
     }
 
     pub(super) fn bits(self) -> usize {
         match self {
             Self::F32 => 32,
             Self::F16 | Self::Bf16 => 16,
-            Self::Int8 | Self::Fp8(_) | Self::Bytes(_) => 8,
-            Self::Int4 | Self::Fp4 | Self::Nibbles(_) => 4,
+            Self::Int8 | Self::Fp8(_) | Self::Bytes(_) | Self::ZeroPointBytes(_) => 8,
+            Self::Int4 | Self::Fp4 | Self::Nibbles(_) | Self::ZeroPointNibbles(_) => 4,
         }
     }
 
@@ -342,7 +381,11 @@ impl WeightEncoding {
         match self {
             Self::F32 | Self::F16 | Self::Bf16 => WEIGHTS_PER_THREAD_LOAD,
             Self::Int8 | Self::Int4 | Self::Fp4 => QUANT_BLOCK_SIZE,
-            Self::Fp8(group) | Self::Nibbles(group) | Self::Bytes(group) => group,
+            Self::Fp8(group)
+            | Self::Nibbles(group)
+            | Self::Bytes(group)
+            | Self::ZeroPointNibbles(group)
+            | Self::ZeroPointBytes(group) => group,
         }
     }
 
@@ -351,7 +394,7 @@ impl WeightEncoding {
             Self::F32 | Self::F16 | Self::Bf16 => 0,
             Self::Fp4 => 1,
             Self::Int8 => 2,
-            Self::Int4 | Self::Fp8(_) => 4,
+            Self::Int4 | Self::Fp8(_) | Self::ZeroPointNibbles(_) | Self::ZeroPointBytes(_) => 4,
             Self::Nibbles(_) | Self::Bytes(_) => 8,
         }
     }
@@ -371,6 +414,31 @@ fn interleave_scales(scales: &mut [u8], size: usize) {
             &rows[(at % WEIGHTS_PER_THREAD_LOAD * groups + at / WEIGHTS_PER_THREAD_LOAD) * size..]
                 [..size],
         );
+    }
+}
+
+/// Puts the codes of a row from their natural order into that of fragments.
+fn interleave_codes(codes: &mut [u8], bits: usize) {
+    let units = codes.as_chunks_mut::<16>().0.iter_mut();
+    match bits {
+        8 => units.for_each(|unit| *unit = std::array::from_fn(|at| unit[at % 2 * 8 + at / 2])),
+        4 => units.for_each(|unit| {
+            let nibble =
+                |pack: usize, at: usize| unit[4 * pack + at / 4] >> (4 * (at / 2 % 2)) & 15;
+            *unit =
+                std::array::from_fn(|at| nibble(at % 2 * 2, at) | nibble(at % 2 * 2 + 1, at) << 4);
+        }),
+        _ => {}
+    }
+}
+
+/// Writes a scale and a zero point into one word, or else a scale and an offset into two.
+fn encode_scale(group_scale: GroupScale, to: &mut [u8]) {
+    match group_scale {
+        GroupScale::ZeroPoint { scale, zero } if to.len() == 4 => {
+            to.copy_from_slice(&(scale.to_bits() | u32::from(zero)).to_le_bytes());
+        }
+        _ => to.copy_from_slice(f32::as_bytes(&group_scale.scale_and_offset())),
     }
 }
 
@@ -404,7 +472,9 @@ fn encode_floats(
         ) => {
             write_codes(bytes);
             match encoding {
-                WeightEncoding::Fp8(_) => scales.copy_from_slice(f32::as_bytes(row_scales)),
+                WeightEncoding::Fp8(_) => {
+                    scales[..4 * row_scales.len()].copy_from_slice(f32::as_bytes(row_scales))
+                }
                 WeightEncoding::Fp4 => {
                     for (to, scale) in scales.iter_mut().zip(row_scales) {
                         *to = (scale.to_bits() >> 23) as u8;
@@ -448,7 +518,9 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
     skipped_packs: usize,
     #[comptime] encoding: WeightEncoding,
 ) -> Array<f32> {
-    let code = codes[row * row_packs + pack - skipped_packs];
+    let unit_packs = comptime!(16usize.div_ceil(encoding.bits()));
+    let code = codes[(row * row_packs + pack - skipped_packs) / unit_packs];
+    let shift = (pack % unit_packs * comptime!(encoding.bits())) as u32;
     let group_packs = comptime!(encoding.group_size() / WEIGHTS_PER_THREAD_LOAD);
     let group = (row / WEIGHTS_PER_THREAD_LOAD * (row_packs / group_packs) + pack / group_packs)
         * WEIGHTS_PER_THREAD_LOAD
@@ -465,14 +537,14 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
     } else if comptime!(encoding == WeightEncoding::Bf16) {
         #[unroll]
         for k in 0..WEIGHTS_PER_THREAD_LOAD {
-            weights[k] = f32::reinterpret(bit_field(code, k, 16usize) << 16);
+            weights[k] = f32::reinterpret(bit_field(code, shift, k, 16usize) << 16);
         }
     } else if comptime!(encoding == WeightEncoding::Int8) {
         let scale = f32::cast_from(scales[group]);
         #[unroll]
         for k in 0..WEIGHTS_PER_THREAD_LOAD {
             // These are the bits of 2^23 plus the byte; a conversion would take four times as long.
-            let shifted = f32::reinterpret(bit_field(code, k, 8usize) | 0x4b00_0000);
+            let shifted = f32::reinterpret(bit_field(code, shift, k, 8usize) | 0x4b00_0000);
             weights[k] = (shifted - 8_388_736.0) * scale;
         }
     } else if comptime!(encoding == WeightEncoding::Int4) {
@@ -481,7 +553,7 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
         #[unroll]
         for k in 0..WEIGHTS_PER_THREAD_LOAD {
             // These are the bits of 1 plus a sixteenth of the nibble.
-            let shifted = f32::reinterpret((bit_field(code, k, 4usize) << 19) | 0x3f80_0000);
+            let shifted = f32::reinterpret((bit_field(code, shift, k, 4usize) << 19) | 0x3f80_0000);
             weights[k] = fma(shifted, scale, minimum);
         }
     } else if comptime!(matches!(
@@ -493,37 +565,50 @@ pub fn dequantize<W: Numeric, N: Size, S: Numeric>(
         #[unroll]
         for k in 0..WEIGHTS_PER_THREAD_LOAD {
             weights[k] = fma(
-                bit_field(code, k, comptime!(encoding.bits())) as f32,
+                bit_field(code, shift, k, comptime!(encoding.bits())) as f32,
                 scale,
                 offset,
             );
+        }
+    } else if comptime!(matches!(
+        encoding,
+        WeightEncoding::ZeroPointNibbles(_) | WeightEncoding::ZeroPointBytes(_)
+    )) {
+        let word = u32::cast_from(scales[group]);
+        let scale = f32::reinterpret(word & 0xffff_ff00u32);
+        let zero = (word & 0xffu32) as f32;
+        #[unroll]
+        for k in 0..WEIGHTS_PER_THREAD_LOAD {
+            weights[k] =
+                (bit_field(code, shift, k, comptime!(encoding.bits())) as f32 - zero) * scale;
         }
     } else if comptime!(encoding == WeightEncoding::Fp4) {
         let exponents = u32::cast_from(scales[group / 4]);
         let scale = f32::reinterpret(((exponents >> (8 * (group % 4) as u32)) & 255) << 23);
         #[unroll]
         for k in 0..WEIGHTS_PER_THREAD_LOAD {
-            weights[k] = decode_minifloat(bit_field(code, k, 4usize), 2u32, 1u32) * scale;
+            weights[k] = decode_minifloat(bit_field(code, shift, k, 4usize), 2u32, 1u32) * scale;
         }
     } else {
         let scale = f32::cast_from(scales[group]);
         #[unroll]
         for k in 0..WEIGHTS_PER_THREAD_LOAD {
-            weights[k] = decode_minifloat(bit_field(code, k, 8usize), 4u32, 3u32) * scale;
+            weights[k] = decode_minifloat(bit_field(code, shift, k, 8usize), 4u32, 3u32) * scale;
         }
     }
     weights
 }
 
-/// The `k`th field of `bits` bits.
+/// The `k`th code of the pack whose codes begin at bit `shift` of each half of a word.
 #[cube]
 fn bit_field<W: Numeric, N: Size>(
     code: Vector<W, N>,
+    shift: u32,
     #[comptime] k: usize,
     #[comptime] bits: usize,
 ) -> u32 {
-    let word = u32::cast_from(code.extract(comptime!(k * bits / 32)));
-    (word >> comptime!((k * bits % 32) as u32)) & comptime!((1u32 << bits) - 1)
+    let word = u32::cast_from(code.extract(comptime!(k / 2)));
+    (word >> (shift + comptime!((k % 2 * 16) as u32))) & comptime!((1u32 << bits) - 1)
 }
 
 /// The value of a finite float with a sign, and these bits of exponent and mantissa.

@@ -38,9 +38,31 @@ pub mod converge {
     }
 }
 
+/// Lets the next kernel start to read its weights while this one runs, on GPUs with programmatic dependent launch.
+pub fn launch_dependents() {}
+
+pub mod launch_dependents {
+    pub fn expand(scope: &super::Scope) {
+        let device = scope.state().device_properties.as_ref();
+        if device.and_then(|device| super::architecture(&device.identity.fingerprint)) >= Some(90) {
+            super::signal_dependents::expand(scope);
+        }
+    }
+}
+
+#[cube]
+fn signal_dependents() {
+    gpu_asm!("griddepcontrol.launch_dependents;");
+}
+
+/// The compute capability in CubeCL's fingerprint of an NVIDIA GPU: 80 is 8.0.
+pub fn architecture(fingerprint: &str) -> Option<usize> {
+    fingerprint.strip_prefix("ptx_sm")?.parse().ok()
+}
+
 fn is_nvidia(scope: &Scope) -> bool {
     let device = scope.state().device_properties.as_ref();
-    device.is_some_and(|device| device.identity.fingerprint.starts_with("ptx"))
+    device.is_some_and(|device| architecture(&device.identity.fingerprint).is_some())
 }
 
 #[cfg(feature = "cuda")]

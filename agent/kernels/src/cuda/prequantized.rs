@@ -2,7 +2,9 @@
 
 use burn::tensor::DType;
 use cubecl::prelude::*;
-use izar_formats::model::quantized::{QUANT_BLOCK_SIZE, QuantCodeType, QuantizedMatrix};
+use izar_formats::model::quantized::{
+    GroupScale, QUANT_BLOCK_SIZE, QuantCodeType, QuantizedMatrix,
+};
 use izar_formats::model::weights::RawDtype;
 
 use super::check::KernelCheckKey;
@@ -35,39 +37,33 @@ impl GpuMatrix {
         let group_size = matrix
             .scheme
             .uniform_group_size(|size| spans.iter().all(|span| span.start.is_multiple_of(size)));
-        let scales_and_offsets = |output| {
-            let factor_of = matrix.scales_of_row(output);
+        let group_scales = |output| {
             (0..columns)
                 .step_by(group_size)
-                .map(move |column| factor_of(column).scale_and_offset())
+                .map(matrix.scales_of_row(output))
         };
-        let fill_row = |output, codes: &mut [u8], factors: &mut [[f32; 2]]| {
+        let fill_row = |output, codes: &mut [u8], scales: &mut [GroupScale]| {
             codes.copy_from_slice(matrix.row(output).0);
-            factors
-                .iter_mut()
-                .zip(scales_and_offsets(output))
-                .for_each(|(to, line)| *to = line);
+            for (to, scale) in scales.iter_mut().zip(group_scales(output)) {
+                *to = scale;
+            }
         };
         let gpu_matrix = match matrix.scheme.code {
-            // Tensor cores take nibbles only in whole blocks.
-            QuantCodeType::Integer(4) if group_size >= QUANT_BLOCK_SIZE => Self::from_integers(
-                gpu,
-                WeightEncoding::Nibbles(group_size),
-                shape,
-                fill_row,
-                bias,
-            ),
-            QuantCodeType::Integer(_) => Self::from_integers(
-                gpu,
-                WeightEncoding::Bytes(group_size),
-                shape,
-                fill_row,
-                bias,
-            ),
+            QuantCodeType::Integer(bits) => {
+                // Tensor cores take nibbles only in whole blocks.
+                let has_nibbles = bits == 4 && group_size >= QUANT_BLOCK_SIZE;
+                let encoding = match (matrix.scheme.has_compact_scales(), has_nibbles) {
+                    (true, true) => WeightEncoding::ZeroPointNibbles(group_size),
+                    (true, false) => WeightEncoding::ZeroPointBytes(group_size),
+                    (false, true) => WeightEncoding::Nibbles(group_size),
+                    (false, false) => WeightEncoding::Bytes(group_size),
+                };
+                Self::from_integers(gpu, encoding, shape, fill_row, bias)
+            }
             QuantCodeType::E4m3 => {
                 let scales: Vec<_> = (0..outputs)
-                    .flat_map(scales_and_offsets)
-                    .map(|[scale, _]| scale)
+                    .flat_map(group_scales)
+                    .map(|scale| scale.scale_and_offset()[0])
                     .collect();
                 let row_groups = columns.div_ceil(group_size);
                 let row = |output| WeightRow::Raw {

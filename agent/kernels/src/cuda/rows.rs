@@ -45,10 +45,7 @@ impl Gpu {
         let shape = x.dims();
         let input = LinearInput {
             rows: x,
-            norm: Some(PendingNorm {
-                weight: norm.weight.clone(),
-                epsilon: norm.epsilon,
-            }),
+            norm: Some(PendingNorm::new(norm.weight.clone(), norm.epsilon)),
         };
         let bias = GpuBuffer::from_tensor(norm.bias.clone());
         self.wrap(self.launch_norm(input, Some(bias), DType::F32), shape)

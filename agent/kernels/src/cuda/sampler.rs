@@ -21,6 +21,8 @@ use crate::{GpuSamplingParams, gpu_counters};
 /// The words that encode a [`GpuSamplingParams`], and a logit edit.
 const SAMPLING_PARAMS_WORDS: usize = 9;
 const LOGIT_EDIT_WORDS: usize = 4;
+/// The logits that a thread loads before it uses one, so that it waits for the memory only once for all of them.
+const LOGITS_IN_FLIGHT: usize = 16;
 
 impl Gpu {
     /// Samples from `logits`, `[rows, vocab_size]`, and waits for the tokens. A row has none if no allowed logit is a
@@ -194,17 +196,27 @@ fn apply_logit_edits(
     );
     let mut best = MIN_LOGIT.runtime();
     let mut best_token = 0usize;
-    for token in range_stepped(thread, vocab_size, step) {
-        let logit = logits[row + token];
-        let mut is_allowed = logit > MIN_LOGIT;
-        if mask != NO_INDEX {
-            let word = encoded_params[mask as usize + token / 32];
-            is_allowed = is_allowed && (word >> (token % 32) as u32) & 1 == 1;
+    for first in range_stepped(thread, vocab_size, LOGITS_IN_FLIGHT * step) {
+        let mut loaded = Array::<f32>::new(LOGITS_IN_FLIGHT);
+        #[unroll]
+        for i in 0..LOGITS_IN_FLIGHT {
+            loaded[i] = logits[row + (first + i * step).min(vocab_size - 1)];
         }
-        work[start + token] = select(is_allowed, logit, MIN_LOGIT);
-        if is_allowed && logit > best {
-            best = logit;
-            best_token = token;
+        #[unroll]
+        for i in 0..LOGITS_IN_FLIGHT {
+            let (token, logit) = (first + i * step, loaded[i]);
+            if token < vocab_size {
+                let mut is_allowed = logit > MIN_LOGIT;
+                if mask != NO_INDEX {
+                    let word = encoded_params[mask as usize + token / 32];
+                    is_allowed = is_allowed && (word >> (token % 32) as u32) & 1 == 1;
+                }
+                work[start + token] = select(is_allowed, logit, MIN_LOGIT);
+                if is_allowed && logit > best {
+                    best = logit;
+                    best_token = token;
+                }
+            }
         }
     }
     sync_storage();

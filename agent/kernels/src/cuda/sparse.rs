@@ -167,12 +167,7 @@ impl Gpu {
             block_table.block_size,
             self.warp_size,
         );
-        BlockTable {
-            buffer,
-            rows: block_table.rows,
-            block_size: 1,
-            max_keys,
-        }
+        BlockTable::new(buffer, block_table.rows, 1, max_keys)
     }
 }
 

@@ -138,6 +138,15 @@ impl GpuStepRunner {
         compute: &mut (dyn FnMut(&GpuStepInputs) -> Option<Tensor<2>> + Send),
     ) -> Option<Tensor<2>> {
         let before = gpu_counters::total();
+        // A graph's inputs serve several runs, and each must plan its attention anew.
+        let mut compute = |gpu_inputs: &GpuStepInputs| {
+            let logits = compute(gpu_inputs);
+            gpu_inputs
+                .block_tables
+                .iter()
+                .for_each(|table| table.plans.clear());
+            logits
+        };
         let logits = self.gpu.clone().run_on_gpu_thread(|| {
             let replayed = if is_graphable && inputs.padded_rows() <= MAX_CUDA_GRAPH_ROWS {
                 self.replay(inputs, |gpu_inputs| {

@@ -67,8 +67,10 @@ impl SelfTestShapes {
                 cpu_ops: DeviceOps::cpu(BackendPreference::Kernels(Isa::best())),
             };
             let _step = startup::begin_stage(device, &format!("checking {}", case.subject));
-            let result = catch_kernel_panic(|| {
-                ignore_failure((case.run)(&check)).map(|()| check.gpu.release_memory())
+            let result = check.gpu.run_on_gpu_thread(|| {
+                catch_kernel_panic(|| {
+                    ignore_failure((case.run)(&check)).map(|()| check.gpu.release_memory())
+                })
             });
             cuda::save_kernel_cache();
             let subject = case.subject.to_owned();

@@ -84,6 +84,11 @@ impl QuantScheme {
             && (self.has_act_order || !self.group_size.is_multiple_of(QUANT_BLOCK_SIZE))
     }
 
+    /// Whether a GPU keeps a group's scale and zero point in one word. The scale then has at most 24 bits.
+    pub fn has_compact_scales(self) -> bool {
+        self.scale_format == GroupScaleFormat::HalfAndZeroPoint && self.sub_block_size.is_none()
+    }
+
     /// How many columns share a scale on a GPU, where the group size is uniform along a row. `is_divisible` says
     /// whether the groups consist of whole pieces of a size.
     pub fn uniform_group_size(self, is_divisible: impl Fn(usize) -> bool) -> usize {

@@ -45,6 +45,7 @@ use graphs::require_no_recording;
 
 const INVALID: i32 = 1;
 const NO_MEMORY: i32 = 2;
+const NO_BINARY: i32 = 209;
 const INVALID_PTX: i32 = 218;
 const ILLEGAL_ADDRESS: i32 = 700;
 const CAPTURING: i32 = 900;

@@ -23,6 +23,7 @@ mod floats;
 mod integers;
 mod lanes;
 mod matrix;
+mod warpgroup;
 
 use crate::Result;
 use crate::kernel::Names;
@@ -61,6 +62,11 @@ pub fn compile(instruction: &Instruction<'_>, names: &mut Names<'_>) -> Result<A
         ["bar" | "barrier", "sync"] if operands.texts == ["0"] => Ok(Action::Barrier),
         // Every store is visible at once.
         ["membar" | "fence", ..] => compute(|_, _| Ok(())),
+        // Kernels run one after the other, and there is no cache.
+        ["griddepcontrol", "wait" | "launch_dependents"] | ["prefetch", "global", "L2"] => {
+            compute(|_, _| Ok(()))
+        }
+        ["wgmma", ..] => warpgroup::compile(words, operands),
         ["bar" | "shfl" | "vote" | "activemask", ..] => lanes::compile(words, operands),
         ["ld" | "st" | "cvta" | "cp" | "atom" | "red", ..] => access::compile(words, operands),
         ["wmma" | "mma" | "ldmatrix", ..] => matrix::compile(words, operands),

@@ -39,6 +39,8 @@ pub struct Kernel {
     pub local_bytes: usize,
     /// Their results may rightly depend on the order of the warps.
     pub has_atomics: bool,
+    /// Whether it may start before earlier kernels have ended.
+    pub waits_for_grid: bool,
     /// Only for `FAKE_COUNT`.
     pub trace: Option<std::sync::Arc<Self>>,
 }
@@ -104,6 +106,7 @@ impl Kernel {
                         .transpose()
                         .map_err(at)?;
                     names.kernel.has_atomics |= matches!(instruction.words[0], "atom" | "red");
+                    names.kernel.waits_for_grid |= instruction.words == ["griddepcontrol", "wait"];
                     names.kernel.steps.push(Step {
                         guard,
                         action,

@@ -20,6 +20,7 @@ pub static SETTINGS: LazyLock<Settings> = LazyLock::new(|| Settings {
     is_dry: variable::<u8>("FAKE_DRY") == Some(1),
     hang: variable("FAKE_HANG"),
     hang_graphs: variable("FAKE_HANG_GRAPHS"),
+    hang_kernel: variable("FAKE_HANG_KERNEL"),
     corrupt: list("FAKE_CORRUPT"),
 });
 
@@ -34,6 +35,7 @@ pub struct Settings {
     pub is_dry: bool,
     pub hang: Option<PathBuf>,
     pub hang_graphs: Option<PathBuf>,
+    hang_kernel: Option<String>,
     corrupt: Vec<String>,
 }
 
@@ -50,6 +52,13 @@ impl Settings {
         self.corrupt
             .iter()
             .any(|start| start == "all" || name.starts_with(start))
+    }
+
+    /// Whether the launch of a kernel must never return.
+    pub fn hangs(&self, name: &str) -> bool {
+        self.hang_kernel
+            .as_ref()
+            .is_some_and(|start| name.starts_with(start))
     }
 
     /// Adds a line to a file of the report, if there is one.

@@ -2,9 +2,9 @@
 
 use burn::tensor::DType;
 
-use super::{ASSUMED_SM_COUNT, CudaKernelSource};
+use super::{CudaKernel, KernelLaunch};
 use crate::cuda::check::{KernelCheckKey, compare, seeded_values};
-use crate::cuda::gpu::{GpuBuffer, grid};
+use crate::cuda::gpu::GpuBuffer;
 use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
 use crate::values;
 
@@ -27,7 +27,10 @@ impl GpuKvCache {
             && heads.div_ceil(16) * self.slot_len.div_ceil(16) <= MAX_INDEXER_QUERY_TILES
             && self.gpu.verify_tensor_cores(
                 KernelCheckKey::Indexer([heads, self.slot_len], self.dtype, block_size),
-                format_args!("an indexer with {heads} heads of {}", self.slot_len),
+                format_args!(
+                    "the kernel index_keys, with {heads} heads of {},",
+                    self.slot_len
+                ),
                 || self.check_scores(heads, block_size),
             )
     }
@@ -41,32 +44,31 @@ impl GpuKvCache {
         scores: &GpuBuffer,
     ) {
         let max_keys = block_table.max_keys.max(1);
-        let source = CudaKernelSource {
-            text: include_str!("indexer.cu"),
+        let kernel = CudaKernel {
             name: "index_keys",
+            files: &["indexer.cu"],
             threads: 128,
             defines: vec![
-                ("HALF", (self.dtype == DType::F16).into()),
+                ("IS_F16", (self.dtype == DType::F16).into()),
                 ("HEADS", weights.bytes / 4 / block_table.rows),
-                ("WIDTH", self.slot_len),
-                ("RUN", block_table.block_size),
+                ("KEY_DIM", self.slot_len),
+                ("BLOCK_SIZE", block_table.block_size),
             ],
         };
-        let inputs = [queries, weights, &self.buffer, &block_table.buffer];
+        let sm_count = self.gpu.library.hardware.sm_count;
+        let launch = KernelLaunch {
+            grid: [
+                blocks_per_row(block_table.rows, max_keys, sm_count),
+                block_table.rows,
+            ],
+            shared_bytes: 0,
+            inputs: &[queries, weights, &self.buffer, &block_table.buffer].map(Some),
+            outputs: &[Some(scores)],
+            scalars: &[max_keys],
+            may_start_early: true,
+        };
         // SAFETY: the block table names only slots of this cache, and no row has more than `max_keys`.
-        unsafe {
-            source.launch(
-                &self.gpu,
-                grid(
-                    blocks_per_row(block_table.rows, max_keys),
-                    block_table.rows,
-                    1,
-                ),
-                &inputs,
-                &[scores],
-                &[max_keys],
-            )
-        }
+        unsafe { kernel.launch(&self.gpu, launch) }
     }
 
     /// Compares with the portable kernel, which `self_test` has compared with the CPU.
@@ -91,13 +93,13 @@ impl GpuKvCache {
 }
 
 /// The thread blocks that share a row's keys. If they can, all blocks together fill their waves to 85 %.
-fn blocks_per_row(rows: usize, max_keys: usize) -> usize {
+fn blocks_per_row(rows: usize, max_keys: usize, sm_count: usize) -> usize {
     let enough = max_keys
         .div_ceil(MIN_INDEXER_KEYS_PER_THREAD_BLOCK)
-        .min((8 * ASSUMED_SM_COUNT).div_ceil(rows));
+        .min((8 * sm_count).div_ceil(rows));
     let is_balanced = |parts: &usize| {
         let blocks = parts * rows;
-        100 * blocks >= 85 * blocks.next_multiple_of(ASSUMED_SM_COUNT)
+        100 * blocks >= 85 * blocks.next_multiple_of(sm_count)
     };
     (enough..=max_keys.div_ceil(INDEXER_KEYS_PER_STAGE))
         .find(is_balanced)

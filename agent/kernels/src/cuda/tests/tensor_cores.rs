@@ -1,5 +1,7 @@
 //! The kernels for tensor cores against the portable ones. Lavapipe has none, so it runs those on both sides.
 
+use izar_formats::model::quantized::GroupScale;
+
 use super::*;
 use crate::cuda::check::seeded_values;
 use crate::cuda::{GpuMatrix, WeightEncoding};
@@ -32,13 +34,27 @@ fn coded(
         WeightEncoding::F16 => return layer(ops, PackedWeightFormat::F16, shape, true),
         WeightEncoding::Int8 => return layer(ops, PackedWeightFormat::Int8, shape, true),
         WeightEncoding::Int4 => return layer(ops, PackedWeightFormat::Int4, shape, false),
-        WeightEncoding::Nibbles(_) | WeightEncoding::Bytes(_) => {
-            let row = |output: usize, own: &mut [u8], factors: &mut [[f32; 2]]| {
+        WeightEncoding::Nibbles(_)
+        | WeightEncoding::Bytes(_)
+        | WeightEncoding::ZeroPointNibbles(_)
+        | WeightEncoding::ZeroPointBytes(_) => {
+            let row = |output: usize, own: &mut [u8], scales: &mut [GroupScale]| {
                 own.iter_mut()
                     .zip(&codes[output * inputs..])
                     .for_each(|(to, code)| *to = code >> (8 - encoding.bits()));
-                for (both, x) in factors.iter_mut().zip(seeded_values(inputs, output as u32)) {
-                    *both = [x / (1 << encoding.bits()) as f32, -0.4 * x];
+                let numbers = seeded_values(inputs, output as u32);
+                for ((to, x), zero) in scales.iter_mut().zip(numbers).zip(own.iter().rev()) {
+                    let scale = x / (1 << encoding.bits()) as f32;
+                    *to = match encoding.scale_bytes() {
+                        4 => GroupScale::ZeroPoint {
+                            scale: half::f16::from_f32(scale).to_f32(),
+                            zero: *zero,
+                        },
+                        _ => GroupScale::Minimum {
+                            scale,
+                            minimum: -0.4 * x,
+                        },
+                    };
                 }
             };
             return Linear::Gpu(
@@ -75,7 +91,7 @@ fn coded(
     ops.linear(PackedWeightFormat::F16, outputs, inputs, row, None, 1)
 }
 
-const CODINGS: [WeightEncoding; 12] = [
+const CODINGS: [WeightEncoding; 15] = [
     WeightEncoding::F32,
     WeightEncoding::F16,
     WeightEncoding::Bf16,
@@ -88,6 +104,9 @@ const CODINGS: [WeightEncoding; 12] = [
     WeightEncoding::Bytes(16),
     WeightEncoding::Nibbles(128),
     WeightEncoding::Bytes(64),
+    WeightEncoding::ZeroPointNibbles(32),
+    WeightEncoding::ZeroPointNibbles(128),
+    WeightEncoding::ZeroPointBytes(64),
 ];
 
 #[test]
@@ -259,12 +278,8 @@ fn a_prompt_has_the_same_bits_in_any_chunks_and_as_separate_rows() {
         let attend = |rows: std::ops::Range<usize>, copies: usize| {
             let starts = |row: usize| [count(row), 2 * rows.len() + row % copies * list.len()];
             let table = rows.clone().flat_map(starts).chain(list.repeat(copies));
-            let block_table = BlockTable {
-                buffer: gpu.upload_words(table.map(|word| word as u32).collect()),
-                rows: rows.len(),
-                block_size: BLOCK_TOKENS,
-                max_keys: count(rows.end - 1),
-            };
+            let table = gpu.upload_words(table.map(|word| word as u32).collect());
+            let block_table = BlockTable::new(table, rows.len(), BLOCK_TOKENS, count(rows.end - 1));
             let own = queries[rows.start * heads * key_dim..rows.end * heads * key_dim].to_vec();
             values(kv_cache.attend_mla(
                 shape,

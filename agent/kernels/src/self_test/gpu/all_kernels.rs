@@ -8,19 +8,20 @@ use izar_formats::model::config::{
     KvCompressionSpec, LayerSpec, MlaSpec, MoeSpec, RouterScoring, SparseIndexerSpec,
     WindowedAttentionSpec,
 };
+use izar_formats::model::quantized::GroupScale;
 use izar_formats::model::weights::RawDtype;
 
 use super::{SelfTestShapes, seeded_linear, seeded_tensor};
 use crate::cuda::check::{catch_kernel_panic, seeded_values};
-use crate::cuda::{self, GpuStepRunner};
+use crate::cuda::{self, GpuMatrix, GpuStepRunner, MatmulEpilogue, WeightEncoding};
 use crate::startup;
 use crate::{DeviceOps, KvCacheFormat, Linear, PackedWeightFormat, WeightRow, sequence_span};
 
 /// The outputs and the inputs.
 const TEST_MATRIX_SHAPE: [usize; 2] = [512, 1024];
 
-/// The rows of the matmuls: one count for each size of tile.
-const TEST_MATMUL_ROW_COUNTS: [usize; 6] = [1, 4, 9, 32, 64, 128];
+/// The rows of the matmuls: one count for each tile of the portable kernel.
+const TEST_MATMUL_ROW_COUNTS: [usize; 3] = [1, 4, 9];
 
 /// Runs all checks, even after a failure. `ops` has a GPU.
 pub fn run(
@@ -29,9 +30,12 @@ pub fn run(
     cache_format: KvCacheFormat,
     mut on_failure: impl FnMut(cuda::Error),
 ) {
-    let mut check = |subject: String, run: &dyn Fn()| {
+    let gpu = ops.gpu().expect("only GPUs are checked");
+    // On the GPU's own thread, each launch reaches the driver before the next is made. So with CUDA_LAUNCH_BLOCKING=1,
+    // the last kernel of a stage that times out is the one that hangs.
+    let mut check = |subject: String, run: &(dyn Fn() + Sync)| {
         let step = startup::begin_stage(device, &format!("checking {subject}"));
-        let result = catch_kernel_panic(run);
+        let result = gpu.run_on_gpu_thread(|| catch_kernel_panic(run));
         drop(step);
         if let Err(reason) = result {
             on_failure(cuda::Error::CheckFailed {
@@ -60,6 +64,9 @@ pub fn run(
             run_matmuls(ops, &checkpoint_linear(ops, dtype))
         });
     }
+    check("products in AWQ".to_owned(), &|| {
+        run_matmuls(ops, &awq_linear(gpu))
+    });
     check("attention on tensor cores".to_owned(), &|| {
         run_attention(ops, cache_format)
     });
@@ -81,6 +88,9 @@ fn run_matmuls(ops: &DeviceOps, layer: &Linear) {
             &seeded_tensor(ops, [inputs], 2),
             1e-6,
         );
+        layer
+            .on_gpu()
+            .check_all_tiles(&x, &MatmulEpilogue::SwiGlu(None));
         ops.wait_for(layer.forward_swiglu(ops, x, None));
     }
 }
@@ -98,6 +108,13 @@ fn run_graph(ops: &DeviceOps) {
 fn run_attention(ops: &DeviceOps, format: KvCacheFormat) {
     let gpu = ops.gpu().expect("only GPUs are checked");
     let block_table = cuda::BlockTable::contiguous(gpu, 1, crate::BLOCK_TOKENS);
+    let grouped = crate::GqaShape {
+        heads: 7,
+        kv_heads: 1,
+        head_dim: 128,
+        scale: 1.0,
+    };
+    cuda::GpuKvCache::new(gpu, format, 1, crate::BLOCK_TOKENS, 256).check_prefill(grouped);
     for (key_dim, value_dim) in [(128, 128), (576, 512)] {
         let kv_cache = cuda::GpuKvCache::new(gpu, format, 1, crate::BLOCK_TOKENS, key_dim);
         kv_cache.store(seeded_tensor(ops, [1, key_dim], 1), &block_table);
@@ -138,6 +155,25 @@ fn checkpoint_linear(ops: &DeviceOps, dtype: RawDtype) -> Linear {
         group_size,
     };
     ops.linear(PackedWeightFormat::F16, outputs, inputs, row, None, 1)
+}
+
+/// A layer with nibbles, and a scale and a zero point for every 128.
+fn awq_linear(gpu: &cuda::Gpu) -> Linear {
+    let row = |output: usize, codes: &mut [u8], scales: &mut [GroupScale]| {
+        let numbers = seeded_values(codes.len(), output as u32);
+        for (code, number) in codes.iter_mut().zip(&numbers) {
+            *code = (number.abs() * 15.9) as u8;
+        }
+        for (to, number) in scales.iter_mut().zip(&numbers) {
+            let scale = bf16::from_f32(number / 64.0).to_f32();
+            *to = GroupScale::ZeroPoint {
+                scale,
+                zero: output as u8 % 16,
+            };
+        }
+    };
+    let encoding = WeightEncoding::ZeroPointNibbles(128);
+    Linear::Gpu(GpuMatrix::from_integers(gpu, encoding, TEST_MATRIX_SHAPE, row, None).into())
 }
 
 /// R1-Distill-Qwen-32B, V3.2, V4-Flash with V4.1's candidates, and Qwen3.5-27B.

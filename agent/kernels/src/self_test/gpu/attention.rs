@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use burn::tensor::Tensor;
+use burn::tensor::{DType, Tensor};
 use izar_formats::model::config::{AttentionSpec, SparseIndexerSpec};
 
 use super::{F32_SUM_TOLERANCE, GpuSelfTest, SelfTestResult, compression_ratio, seeded_tensor};
@@ -63,8 +63,12 @@ impl GpuSelfTest<'_> {
                             epsilon: 1e-6,
                             interleaved: latent.interleaved,
                         };
-                        let (queries, new) = ops.prepare_mla(shape, parts, metadata);
-                        let out = ops.attend_mla(shape, queries, new, cache, metadata);
+                        let out = if self.layer.indexer.is_some() {
+                            let (queries, new) = ops.prepare_mla(shape, parts, metadata);
+                            ops.attend_mla(shape, queries, new, cache, metadata)
+                        } else {
+                            ops.prepare_and_attend_mla(shape, parts, cache, metadata, DType::F32)
+                        };
                         out.reshape([rows, heads * shape.value_dim])
                     },
                 )

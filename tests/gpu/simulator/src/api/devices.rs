@@ -39,12 +39,19 @@ export_plain! {
     fn cuCtxSetCurrent(context: usize) { CURRENT.set(context.saturating_sub(1)) }
 }
 
-/// The most shared memory of a block.
-pub const SHARED_BYTES: u32 = 166_912;
+/// The most shared memory of a block: that of an A100, an H200 or a GeForce.
+pub fn shared_bytes(card: usize) -> u32 {
+    match SETTINGS.cards[card].architecture {
+        80 => 166_912,
+        90 | 100 => 232_448,
+        _ => 101_376,
+    }
+}
 
-/// Those of an A100 SXM with 80 GB.
+/// Those of an H200 for architecture 90, and otherwise of an A100 SXM with 80 GB.
 fn attribute(which: u32, card: u32) -> i32 {
     let architecture = SETTINGS.cards[card as usize].architecture;
+    let a100_or_h200 = |a100, h200| if architecture == 90 { h200 } else { a100 };
     match which {
         // Threads in a block: in all, and along x, y and z.
         1..=3 => 1024,
@@ -54,13 +61,13 @@ fn attribute(which: u32, card: u32) -> i32 {
         6 | 7 => 65_535,
         // Lanes, and multiprocessors.
         10 => 32,
-        16 => 108,
+        16 => a100_or_h200(108, 132),
         // The memory's clock in kHz, and its bus in bits.
-        36 => 1_593_000,
-        37 => 5120,
+        36 => a100_or_h200(1_593_000, 3_201_000),
+        37 => a100_or_h200(5120, 6016),
         75 => architecture / 10,
         76 => architecture % 10,
-        97 => SHARED_BYTES as i32,
+        97 => shared_bytes(card as usize) as i32,
         // Memory pools.
         115 => 1,
         _ => 0,

@@ -1,24 +1,40 @@
-//! Modules, launches and streams.
+//! Modules, launches and streams. A launch that may start early starts in order, like any other.
 
 use std::ffi::{CStr, c_char};
 use std::sync::LazyLock;
 
-use super::devices::SHARED_BYTES;
+use super::devices::shared_bytes;
 use super::{
-    CURRENT, INVALID, INVALID_PTX, Out, Status, create, note, require, submit, take, wait,
+    CURRENT, INVALID, INVALID_PTX, Locked, NO_BINARY, Out, Status, create, note, require, submit,
+    take, wait,
 };
 use crate::kernel::Kernel;
 use crate::launch::Launch;
 use crate::server::{Server, Stream, Work};
 use crate::settings::SETTINGS;
 
+/// A `CUlaunchConfig`.
+#[repr(C)]
+struct LaunchConfig {
+    grid: [u32; 3],
+    block: [u32; 3],
+    shared_bytes: u32,
+    stream: usize,
+    attributes: *const u32,
+    attribute_count: u32,
+}
+
+/// The attribute of a programmatic dependent launch.
+const STARTS_EARLY: u32 = 6;
+
 static PROCESS: LazyLock<u32> = LazyLock::new(std::process::id);
 
 export! {
     fn cuModuleLoadData(mut server, out: Out<usize>, text: *const c_char) {
         server.block("cuModuleLoadData");
-        // SAFETY: PTX ends with a zero.
+        // SAFETY: PTX ends with a zero, and a cubin has one in its header.
         let text = unsafe { CStr::from_ptr(text) }.to_string_lossy();
+        require(!text.starts_with("\x7fELF"), NO_BINARY)?;
         let kernel = Kernel::compile(&text).map_err(|error| {
             eprintln!("simulated card: {error}");
             INVALID_PTX
@@ -32,20 +48,27 @@ export! {
     fn cuModuleGetFunction(_, out: Out<usize>, module: usize) { out.write(module) }
     fn cuModuleUnload(_) {}
 
+    // Only the static shared memory is ever asked for.
+    fn cuFuncGetAttribute(server, out: Out<u32>, _which: u32, module: usize) {
+        out.write(server.kernels[module].static_shared_bytes as u32)
+    }
+
     fn cuLaunchKernel(
-        mut server, module: usize, x: u32, y: u32, z: u32, a: u32, b: u32, c: u32, shared: u32, stream: usize,
+        server, module: usize, x: u32, y: u32, z: u32, a: u32, b: u32, c: u32, shared_bytes: u32, stream: usize,
         arguments: *const *const u8
     ) {
-        let kernel = server.kernels[module].clone();
-        let parameters = copy_arguments(&kernel, arguments);
-        let launch = Launch { kernel, grid: [x, y, z], block: [a, b, c], shared_bytes: shared as usize, parameters };
-        require(!launch.grid.contains(&0) && x <= i32::MAX as u32 && y.max(z) <= 65_535, INVALID)?;
-        require((1..=1024).contains(&launch.threads()) && shared <= SHARED_BYTES, INVALID)?;
-        let kind = if server.streams[stream].recording.is_some() { "record" } else { "launch" };
-        note(format_args!("{kind} {}-{module} {} {shared}", *PROCESS, launch.threads()));
-        count_launch(&mut server)?;
-        server.totals.tallest_grid = server.totals.tallest_grid.max(y).max(z);
-        submit(&mut server, stream, Work::Launch(launch))?
+        let attributes = std::ptr::null();
+        let config = LaunchConfig { grid: [x, y, z], block: [a, b, c], shared_bytes, stream, attributes, attribute_count: 0 };
+        launch(server, &config, module, arguments)?
+    }
+    fn cuLaunchKernelEx(server, config: &LaunchConfig, module: usize, arguments: *const *const u8) {
+        if config.attribute_count > 0 {
+            // SAFETY: an attribute begins with its id.
+            let id = unsafe { *config.attributes };
+            require(config.attribute_count == 1 && id == STARTS_EARLY, INVALID)?;
+            require(SETTINGS.cards[CURRENT.get()].architecture >= 90 && server.kernels[module].waits_for_grid, INVALID)?;
+        }
+        launch(server, config, module, arguments)?
     }
 
     fn cuStreamCreate(mut server, out: Out<usize>) { out.write(new_stream(&mut server)) }
@@ -60,6 +83,45 @@ export! {
 
 export_plain! {
     fn cuFuncSetAttribute() {}
+}
+
+fn launch(
+    mut server: Locked,
+    config: &LaunchConfig,
+    module: usize,
+    arguments: *const *const u8,
+) -> Status {
+    let kernel = server.kernels[module].clone();
+    while SETTINGS.hangs(&kernel.name) {
+        std::thread::park();
+    }
+    let [x, y, z] = config.grid;
+    let shared = config.shared_bytes;
+    let launch = Launch {
+        parameters: copy_arguments(&kernel, arguments),
+        kernel,
+        grid: config.grid,
+        block: config.block,
+        shared_bytes: shared as usize,
+    };
+    require(
+        !launch.grid.contains(&0) && x <= i32::MAX as u32 && y.max(z) <= 65_535,
+        INVALID,
+    )?;
+    require(
+        (1..=1024).contains(&launch.threads()) && shared <= shared_bytes(CURRENT.get()),
+        INVALID,
+    )?;
+    let is_recording = server.streams[config.stream].recording.is_some();
+    let kind = if is_recording { "record" } else { "launch" };
+    note(format_args!(
+        "{kind} {}-{module} {} {shared}",
+        *PROCESS,
+        launch.threads()
+    ));
+    count_launch(&mut server)?;
+    server.totals.tallest_grid = server.totals.tallest_grid.max(y).max(z);
+    submit(&mut server, config.stream, Work::Launch(launch))
 }
 
 fn new_stream(server: &mut Server) -> usize {

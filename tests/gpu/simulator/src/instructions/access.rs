@@ -18,7 +18,15 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
     let is_hint = |word: &&str| {
         matches!(
             *word,
-            "nc" | "ca" | "cg" | "cs" | "volatile" | "relaxed" | "L2::128B" | "v2" | "v4"
+            "nc" | "ca"
+                | "cg"
+                | "cs"
+                | "volatile"
+                | "relaxed"
+                | "L2::128B"
+                | "L2::256B"
+                | "v2"
+                | "v4"
         )
     };
     let words: Vec<_> = words

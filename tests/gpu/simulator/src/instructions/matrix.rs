@@ -17,7 +17,7 @@ use crate::memory::Block;
 use crate::warp::{LANES, Lanes, Mask, Register, Warp, each};
 
 #[derive(Clone, Copy, PartialEq)]
-enum Factor {
+pub enum Factor {
     F16,
     Bf16,
     Tf32,
@@ -215,8 +215,25 @@ fn multiply(
 
 /// A quicker form for the instruction that takes most of the time.
 fn multiply_16_8_16(warp: &mut Warp, factor: Factor, [d, a, b, c]: [&[Register]; 4]) {
-    let tile = |register: Register| {
-        let words = &warp.slots[register.slot].0;
+    let words = |register: Register| warp.slots[register.slot].0;
+    let (a, b) = (
+        from_fn(|index| words(a[index])),
+        from_fn(|index| words(b[index])),
+    );
+    let old = from_fn(|index| warp.get(c[index]));
+    for (register, sums) in d.iter().zip(multiply_fragments(factor, &a, &b, old)) {
+        warp.set(*register, |lane| sums[lane]);
+    }
+}
+
+/// Adds the product of the fragments of 16 by 16 and of 8 by 16 numbers to `old`.
+pub fn multiply_fragments(
+    factor: Factor,
+    a: &[Lanes<u32>; 4],
+    b: &[Lanes<u32>; 2],
+    old: [Lanes<f32>; 4],
+) -> [Lanes<f32>; 4] {
+    let tile = |words: &Lanes<u32>| {
         let mut tile = [[0.0_f32; 8]; 8];
         let halves = words.map(|word| [word as u16, (word >> 16) as u16]);
         let halves = halves.as_flattened();
@@ -234,25 +251,21 @@ fn multiply_16_8_16(warp: &mut Warp, factor: Factor, [d, a, b, c]: [&[Register];
     };
     let mut products = [[[0.0_f32; 8]; 8]; 2];
     for (a, b) in a.chunks(2).zip(b) {
-        let b = tile(*b);
+        let b = tile(b);
         // Hiding the columns from the optimizer makes it treat each as one vector.
         let columns: [[f32; 8]; 8] = std::hint::black_box(from_fn(|k| from_fn(|n| b[n][k])));
         for (products, a) in products.iter_mut().zip(a) {
-            for (sums, row) in products.iter_mut().zip(&tile(*a)) {
+            for (sums, row) in products.iter_mut().zip(&tile(a)) {
                 *sums = std::hint::black_box((0..8).fold(*sums, |sums, k| {
                     from_fn(|n| row[k].mul_add(columns[k][n], sums[n]))
                 }));
             }
         }
     }
-    let old: [Lanes<f32>; 4] = from_fn(|index| warp.get(c[index]));
-    for (half, products) in products.iter().enumerate() {
-        let products = products.as_flattened();
-        warp.set(d[2 * half], |lane| old[2 * half][lane] + products[2 * lane]);
-        warp.set(d[2 * half + 1], |lane| {
-            old[2 * half + 1][lane] + products[2 * lane + 1]
-        });
-    }
+    from_fn(|index| {
+        let products = products[index / 2].as_flattened();
+        each(|lane| old[index][lane] + products[2 * lane + index % 2])
+    })
 }
 
 /// `ldmatrix`: eight lanes name the rows of each tile.
@@ -397,7 +410,7 @@ impl Place {
 }
 
 impl Factor {
-    fn of(kind: &str) -> Result<Self> {
+    pub fn of(kind: &str) -> Result<Self> {
         match kind {
             "f16" => Ok(Self::F16),
             "bf16" => Ok(Self::Bf16),
@@ -423,7 +436,7 @@ fn sizes(shape: &str) -> Result<[usize; 3]> {
     }
 }
 
-fn whole_warp(
+pub fn whole_warp(
     operands: &mut Operands<'_, '_>,
     run: impl Fn(&mut Warp, &mut Block<'_>) -> Result + Send + Sync + 'static,
 ) -> Result<Action> {

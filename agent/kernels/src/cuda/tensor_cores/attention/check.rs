@@ -8,16 +8,17 @@ use std::f32::consts::{LN_2, LOG2_E};
 
 use burn::tensor::DType;
 
-use super::KvSplitPolicy;
-use super::layout::KV_SPLIT_CHUNK_KEYS;
+use super::layout::{AttentionPhase, FlashAttentionTiling};
+use super::{FlashInputs, KvSplitPolicy};
 use crate::cuda::attention::{AttentionShape, PriorKeysAttentionResult};
 use crate::cuda::check::{compare, seeded_values};
 use crate::cuda::gpu::GpuBuffer;
 use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
 use crate::{LinearInput, values};
 
-/// More keys than a chunk, and no whole number of stages.
-const ATTENTION_CHECK_SHORT_ROW_KEYS: usize = KV_SPLIT_CHUNK_KEYS + 37;
+/// Keys that end with a chunk, and more keys that end within a stage.
+const ATTENTION_CHECK_CHUNK_KEYS: usize = 256;
+const ATTENTION_CHECK_SHORT_ROW_KEYS: usize = ATTENTION_CHECK_CHUNK_KEYS + 37;
 const ATTENTION_CHECK_SHORT_ROW_COUNT: usize = 16;
 /// The fewest keys of the longest row. It has more if no KV split would take a second chunk otherwise.
 const ATTENTION_CHECK_MIN_LONG_ROW_KEYS: usize = 4200;
@@ -30,9 +31,10 @@ impl GpuKvCache {
         &self,
         shape: AttentionShape,
         block_size: usize,
+        phase: AttentionPhase,
     ) -> Result<(), String> {
         let gpu = &self.gpu;
-        let tiling = shape.flash_tiling(block_size);
+        let tiling = FlashAttentionTiling::new(shape, block_size, phase, &gpu.library);
         let unscaled_keys = (tiling.kv_splits * tiling.chunk_keys)
             .max(ATTENTION_CHECK_MIN_LONG_ROW_KEYS - ATTENTION_CHECK_SHORT_ROW_KEYS);
         let (kv_cache, block_table) = self
@@ -59,20 +61,19 @@ impl GpuKvCache {
                 values(gpu.wrap(lse, [heads])),
             ]
         };
-        let flash = |policy| {
-            read(kv_cache.flash_attend_with(
-                policy,
-                shape,
-                scale,
-                &queries,
-                &block_table,
-                Some(&prior),
-            ))
+        let inputs = FlashInputs {
+            shape,
+            scale,
+            queries: &queries,
+            prior: Some(&prior),
+            output_dtype: DType::F32,
         };
+        let flash =
+            |phase, policy| read(kv_cache.flash_attend_with(phase, policy, inputs, &block_table));
 
         let expected =
             read(kv_cache.attend_portable(shape, scale, &queries, &block_table, Some(&prior)));
-        let unsplit = flash(KvSplitPolicy::ONE_BLOCK_PER_TILE);
+        let unsplit = flash(phase, KvSplitPolicy::OneBlockPerTile);
         for (got, expected) in unsplit.iter().zip(&expected) {
             // The long rows differ in magnitude from the others, so each is compared alone.
             let width = got.len() / block_table.rows;
@@ -88,11 +89,12 @@ impl GpuKvCache {
                 )?;
             }
         }
-        for policy in [
-            KvSplitPolicy::fill_gpu(&tiling),
-            KvSplitPolicy::ONE_BLOCK_PER_KV_SPLIT,
+        // Every way to divide the work must give the bits of a decode step.
+        for (phase, policy) in [
+            (AttentionPhase::Decode, KvSplitPolicy::FillGpu),
+            (phase, KvSplitPolicy::OneBlockPerKvSplit),
         ] {
-            let split = flash(policy);
+            let split = flash(phase, policy);
             let mut parts = split.iter().zip(&unsplit);
             parts.try_for_each(|(split, unsplit)| compare(split, unsplit, 0.0))?;
         }
@@ -138,8 +140,8 @@ impl GpuKvCache {
         // Each row's number of keys, and the items of the list that it skips.
         let mut rows = vec![
             (ATTENTION_CHECK_SHORT_ROW_KEYS, 0),
-            (KV_SPLIT_CHUNK_KEYS, 1),
-            (KV_SPLIT_CHUNK_KEYS + 1, 1),
+            (ATTENTION_CHECK_CHUNK_KEYS, 1),
+            (ATTENTION_CHECK_CHUNK_KEYS + 1, 1),
         ];
         rows.extend((1..=ATTENTION_CHECK_SHORT_ROW_COUNT - rows.len()).map(|count| (count, 1)));
         if let Some(unscaled_keys) = unscaled_keys {
@@ -157,12 +159,11 @@ impl GpuKvCache {
             .flat_map(|(count, skipped)| [*count, 2 * rows.len() + skipped])
             .chain(list)
             .chain(items..2 * items);
-        let block_table = BlockTable {
-            buffer: gpu.upload_words(table.map(|word| word as u32).collect()),
-            rows: rows.len(),
-            block_size,
-            max_keys: unscaled_keys.unwrap_or(0) + ATTENTION_CHECK_SHORT_ROW_KEYS,
-        };
-        (kv_cache, block_table)
+        let table = gpu.upload_words(table.map(|word| word as u32).collect());
+        let max_keys = unscaled_keys.unwrap_or(0) + ATTENTION_CHECK_SHORT_ROW_KEYS;
+        (
+            kv_cache,
+            BlockTable::new(table, rows.len(), block_size, max_keys),
+        )
     }
 }

@@ -1,97 +1,153 @@
 //! How FlashAttention divides heads, rows and keys among thread blocks and warps.
 //!
-//! All of it follows from the model's shapes, because it decides the order of the sums. This file uses only
-//! `std`, so that `tests/gpu/machine_code` can compile the same variants.
+//! The warps of a team, the stages, the chunks and the KV splits decide the order of the sums, so they follow from the
+//! model's shapes and the type of GPU. The rows of a tile follow the batch.
+
+use super::super::KernelLibrary;
+use crate::cuda::attention::AttentionShape;
 
 /// The most elements of a key, and of a value, that fit into the registers of a warp.
 pub const MAX_WARP_KEY_DIM: usize = 144;
 pub const MAX_WARP_VALUE_DIM: usize = 128;
-/// The consecutive keys that go to the same KV split. `attention.cu` gets it as a macro of this name.
-pub const KV_SPLIT_CHUNK_KEYS: usize = 128;
-/// With fewer, tiles could not be cut finely enough to fill a wave.
+/// With fewer, tiles could not be cut finely enough to fill a wave. More would take long to merge.
 const MIN_KV_SPLITS: usize = 8;
+const MAX_KV_SPLITS: usize = 64;
+/// The lists of sparse attention are short.
+const SPARSE_CHUNK_KEYS: usize = 64;
+/// Fewer warps would not copy fast enough, and more would not find registers.
+const BLOCK_WARPS: std::ops::RangeInclusive<usize> = 4..=8;
 
-/// The sizes of one GPU's attention.
-#[derive(Debug, Clone, Copy)]
-pub struct FlashAttentionShape {
-    pub heads: usize,
-    pub kv_heads: usize,
-    /// The elements of a key, and of a value: `WIDTH` and `RANK` in `attention.cu`.
-    pub key_dim: usize,
-    pub value_dim: usize,
-    /// The slots that one item of a block table stands for: `RUN` in `attention.cu`.
-    pub kv_block_size: usize,
+/// Whether the rows of a step mostly belong to different sequences, or share their keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum AttentionPhase {
+    Decode,
+    Prefill,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlashAttentionTiling {
-    shape: FlashAttentionShape,
+    shape: AttentionShape,
+    /// The slots that one item of a block table stands for.
+    block_size: usize,
     /// The warps of a team, which shares 16 queries, and the teams of a thread block.
     team_warps: usize,
     teams: usize,
     tile_heads: usize,
-    /// The thread blocks that take all heads of some rows.
-    pub task_blocks: usize,
+    stage_keys: usize,
+    stages: usize,
+    uses_wgmma: bool,
     pub chunk_keys: usize,
     pub kv_splits: usize,
+    /// The thread blocks that an SM needs to be busy.
+    pub blocks_per_sm: usize,
 }
 
 impl FlashAttentionTiling {
-    pub fn new(shape: FlashAttentionShape, sm_count: usize) -> Self {
+    pub fn new(
+        shape: AttentionShape,
+        block_size: usize,
+        phase: AttentionPhase,
+        library: &KernelLibrary,
+    ) -> Self {
         let team_warps = shape
             .key_dim
             .div_ceil(MAX_WARP_KEY_DIM)
             .max(shape.value_dim.div_ceil(MAX_WARP_VALUE_DIM))
             .next_power_of_two();
-        let group_size = shape.heads / shape.kv_heads;
-        let is_sparse = shape.kv_block_size == 1;
-        // In sparse attention each row has its own list of keys, so rows cannot share a tile.
-        let teams = if team_warps == 4 && (!is_sparse || group_size > 16) {
-            2
-        } else {
-            4 / team_warps
+        let tiles = match team_warps {
+            1 => &library.tiles.attention.narrow,
+            _ => &library.tiles.attention.wide,
         };
-        let tile_heads = group_size.min(16 * teams);
-        let task_blocks = shape.kv_heads * group_size.div_ceil(tile_heads);
-        // The KV splits of one long row fill whole waves of thread blocks.
-        let waves = (MIN_KV_SPLITS * task_blocks).div_ceil(sm_count);
-        Self {
+        let tile = match phase {
+            AttentionPhase::Decode => tiles.decode,
+            AttentionPhase::Prefill => tiles.prefill,
+        };
+        let group_size = shape.heads / shape.kv_heads;
+        let warps = team_warps * tile.teams.max(group_size.div_ceil(16)).next_power_of_two();
+        let teams = warps.clamp(*BLOCK_WARPS.start(), *BLOCK_WARPS.end()) / team_warps;
+
+        // The KV splits of one long row fill whole waves of thread blocks, if those are as large as they can be.
+        let sm_count = library.hardware.sm_count;
+        let row_blocks = shape.kv_heads * group_size.div_ceil(16 * BLOCK_WARPS.end() / team_warps);
+        let waves = (MIN_KV_SPLITS * row_blocks).div_ceil(sm_count);
+        let has_whole_panels = [shape.key_dim, shape.value_dim, shape.value_offset]
+            .iter()
+            .all(|size| size.is_multiple_of(64));
+        let mut tiling = Self {
             shape,
+            block_size,
             team_warps,
             teams,
-            tile_heads,
-            task_blocks,
-            // The lists of sparse attention are short.
-            chunk_keys: if is_sparse {
-                KV_SPLIT_CHUNK_KEYS / 2
+            tile_heads: group_size.min(16 * teams),
+            stage_keys: tiles.stage_keys,
+            stages: tile.stages,
+            uses_wgmma: tile.wgmma && team_warps == 1 && has_whole_panels,
+            chunk_keys: if block_size == 1 {
+                SPARSE_CHUNK_KEYS
             } else {
-                KV_SPLIT_CHUNK_KEYS
+                tiles.chunk_keys
             },
-            kv_splits: waves * sm_count / task_blocks,
+            kv_splits: MAX_KV_SPLITS.min(waves * sm_count / row_blocks),
+            blocks_per_sm: tile.blocks_per_sm,
+        };
+        while tiling.shared_bytes() > library.hardware.shared_bytes {
+            tiling.stages -= 1;
         }
+        tiling
     }
 
     pub fn threads(&self) -> usize {
         32 * self.team_warps * self.teams
     }
 
-    /// The thread blocks that an SM needs to be busy. With narrow heads, only one warp of each computes during decode.
-    pub fn blocks_per_sm(&self) -> usize {
-        if self.team_warps == 1 { 2 } else { 1 }
+    /// The thread blocks that take all heads of some rows.
+    pub fn task_blocks(&self) -> usize {
+        self.shape.kv_heads * (self.shape.heads / self.shape.kv_heads).div_ceil(self.tile_heads)
     }
 
-    pub fn constants(&self) -> [(&'static str, usize); 10] {
+    /// Whether the last block of a tile merges its KV splits. Wide values would take one block too long.
+    pub fn merges_in_last_block(&self) -> bool {
+        self.team_warps == 1
+    }
+
+    /// The stages, and the scores that the warps of a team exchange.
+    pub fn shared_bytes(&self) -> usize {
+        let exchanged = if self.team_warps == 1 {
+            0
+        } else {
+            2 * self.threads()
+        };
+        self.stage_keys * (self.stages * 16 * self.slot_units() + exchanged)
+    }
+
+    pub fn constants(&self) -> [(&'static str, usize); 18] {
         [
             ("HEADS", self.shape.heads),
             ("KV_HEADS", self.shape.kv_heads),
-            ("WIDTH", self.shape.key_dim),
-            ("RANK", self.shape.value_dim),
-            ("RUN", self.shape.kv_block_size),
+            ("KEY_DIM", self.shape.key_dim),
+            ("VALUE_DIM", self.shape.value_dim),
+            ("VALUE_OFFSET", self.shape.value_offset),
+            ("HEAD_STRIDE", self.shape.head_stride),
+            ("UNITS", self.slot_units()),
+            ("BLOCK_SIZE", self.block_size),
             ("CHUNK", self.chunk_keys),
             ("SPLITS", self.kv_splits),
-            ("WARPS", self.team_warps),
+            ("TEAM_WARPS", self.team_warps),
+            ("TEAMS", self.teams),
             ("TILE_HEADS", self.tile_heads),
             ("TILE_ROWS", 16 * self.teams / self.tile_heads),
+            ("STAGE_KEYS", self.stage_keys),
+            ("STAGES", self.stages),
+            ("MERGES_SPLITS", self.merges_in_last_block().into()),
+            ("WGMMA", self.uses_wgmma.into()),
         ]
+    }
+
+    /// The units of 16 bytes that a key and its value take in shared memory, with the padding that a team reads.
+    fn slot_units(&self) -> usize {
+        let padded = |dim: usize| dim.next_multiple_of(16 * self.team_warps);
+        let end =
+            padded(self.shape.key_dim).max(self.shape.value_offset + padded(self.shape.value_dim));
+        end.next_multiple_of(64) / 8
     }
 }

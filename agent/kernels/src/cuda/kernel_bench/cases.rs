@@ -1,0 +1,297 @@
+//! The matmuls and the attention that the kernels are timed with: those of R1-Distill-Qwen-7B and DeepSeek-V2-Lite.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use burn::tensor::{DType, Tensor};
+use half::bf16;
+use izar_formats::model::quantized::GroupScale;
+use izar_formats::model::weights::RawDtype;
+
+use crate::cuda::check::seeded_values;
+use crate::cuda::gpu::{Gpu, GpuBuffer};
+use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
+use crate::cuda::linear::MatmulEpilogue;
+use crate::cuda::matrix::{GpuMatrix, WeightEncoding};
+use crate::{BLOCK_TOKENS, GqaShape, LinearInput, MlaShape, PackedWeightFormat, WeightRow};
+
+/// A graph goes through at least this many bytes of weights or keys.
+const MIN_ROTATED_BYTES: usize = 200 << 20;
+const MIN_GRAPH_LAUNCHES: usize = 8;
+const MAX_GRAPH_LAUNCHES: usize = 32;
+/// Weights and keys repeat a pool of this many numbers.
+const POOL_NUMBERS: usize = 1 << 20;
+
+const MATRICES: [(&str, [usize; 2]); 4] = [
+    ("qkv", [4608, 3584]),
+    ("output", [3584, 3584]),
+    ("gate_up", [37_888, 3584]),
+    ("down", [3584, 18_944]),
+];
+const MATMUL_ROWS: [usize; 6] = [1, 16, 32, 64, 128, 2048];
+/// The sequences, the new rows of each, and its keys.
+const ATTENTION_STEPS: [[usize; 3]; 7] = [
+    [1, 1, 160],
+    [1, 1, 4096],
+    [1, 1, 32_000],
+    [32, 1, 4096],
+    [128, 1, 160],
+    [1, 2048, 4096],
+    [1, 2048, 32_000],
+];
+const GROUPED: GqaShape = GqaShape {
+    heads: 28,
+    kv_heads: 4,
+    head_dim: 128,
+    scale: 0.25,
+};
+const LATENT: MlaShape = MlaShape {
+    heads: 16,
+    key_dim: 576,
+    value_dim: 512,
+    scale: 0.125,
+};
+
+pub struct Case {
+    pub name: String,
+    kind: CaseKind,
+}
+
+enum CaseKind {
+    Matmul {
+        format: Format,
+        shape: [usize; 2],
+        rows: usize,
+    },
+    Attention {
+        is_latent: bool,
+        step: [usize; 3],
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Format {
+    Bf16,
+    Awq,
+    Int4,
+}
+
+/// A case with its operands on the GPU.
+pub struct Workload {
+    pub bytes: f64,
+    pub operations: f64,
+    /// How often a graph repeats the operation.
+    pub launches: usize,
+    operation: Box<dyn Fn(&Gpu, usize) -> Tensor<2> + Send + Sync>,
+}
+
+impl Workload {
+    /// Launches the operation `count` times, and returns the last result.
+    pub fn run(&self, gpu: &Gpu, count: usize) -> Tensor<2> {
+        (self.operation)(gpu, count)
+    }
+}
+
+pub fn all() -> Vec<Case> {
+    let mut cases = Vec::new();
+    for format in [Format::Bf16, Format::Awq, Format::Int4] {
+        for rows in MATMUL_ROWS {
+            cases.extend(MATRICES.map(|(name, shape)| Case {
+                name: format!("{format:?} rows={rows} {name}").to_lowercase(),
+                kind: CaseKind::Matmul {
+                    format,
+                    shape,
+                    rows,
+                },
+            }));
+        }
+    }
+    for (name, is_latent) in [("gqa", false), ("mla", true)] {
+        cases.extend(ATTENTION_STEPS.map(|step @ [sequences, rows, keys]| Case {
+            name: format!("{name} rows={sequences}x{rows} keys={keys}"),
+            kind: CaseKind::Attention { is_latent, step },
+        }));
+    }
+    cases
+}
+
+/// Cases with the same matrix share its copies.
+pub fn prepare(gpu: &Gpu, cases: &[Case]) -> Vec<Workload> {
+    let mut matrices = HashMap::new();
+    let prepare_one = |case: &Case| match case.kind {
+        CaseKind::Matmul {
+            format,
+            shape,
+            rows,
+        } => {
+            let copies = matrices
+                .entry((format, shape))
+                .or_insert_with(|| matrix_copies(gpu, format, shape));
+            matmul(gpu, copies.clone(), rows)
+        }
+        CaseKind::Attention { is_latent, step } => attention(gpu, is_latent, step),
+    };
+    cases.iter().map(prepare_one).collect()
+}
+
+fn matmul(gpu: &Gpu, copies: Arc<Vec<GpuMatrix>>, rows: usize) -> Workload {
+    let GpuMatrix {
+        outputs, inputs, ..
+    } = copies[0];
+    let dtype = copies[0].input_dtype();
+    let x = LinearInput::from(seeded_tensor(gpu, [rows, inputs]));
+    let x = gpu.wrap_as(gpu.norm_and_cast(x, dtype), [rows, inputs], dtype);
+    let (epilogue, output_dtype) = if outputs > 2 * inputs {
+        (MatmulEpilogue::SwiGlu(None), dtype)
+    } else {
+        (
+            MatmulEpilogue::Residual(seeded_tensor(gpu, [rows, outputs])),
+            DType::F32,
+        )
+    };
+    Workload {
+        bytes: copies[0].bytes() as f64,
+        operations: (2 * rows * outputs * inputs) as f64,
+        launches: copies.len().max(MIN_GRAPH_LAUNCHES),
+        operation: Box::new(move |gpu, count| {
+            let forward = |matrix: &GpuMatrix| {
+                let matrix = GpuMatrix {
+                    gpu: gpu.clone(),
+                    ..matrix.clone()
+                };
+                matrix.forward_as(x.clone().into(), epilogue.clone(), output_dtype)
+            };
+            copies
+                .iter()
+                .cycle()
+                .take(count)
+                .map(forward)
+                .last()
+                .expect("it runs once")
+        }),
+    }
+}
+
+fn attention(gpu: &Gpu, is_latent: bool, [sequences, new_rows, keys]: [usize; 3]) -> Workload {
+    let (heads, key_dim, value_dim, slot_len) = if is_latent {
+        (
+            LATENT.heads,
+            LATENT.key_dim,
+            LATENT.value_dim,
+            LATENT.key_dim,
+        )
+    } else {
+        let dim = GROUPED.head_dim;
+        (GROUPED.heads, dim, dim, 2 * GROUPED.kv_heads * dim)
+    };
+    let rows = sequences * new_rows;
+    let blocks = keys.div_ceil(BLOCK_TOKENS);
+    let bytes = 2 * sequences * blocks * BLOCK_TOKENS * slot_len;
+    let pool: Vec<_> = seeded_values(POOL_NUMBERS, 1)
+        .into_iter()
+        .map(half::f16::from_f32)
+        .collect();
+    let pool: Vec<_> = pool.iter().flat_map(|x| x.to_le_bytes()).collect();
+    let contents = pool.repeat(bytes.div_ceil(pool.len()));
+    let caches: Vec<_> = (0..copies_of(bytes))
+        .map(|_| gpu.upload(&contents[..bytes]))
+        .collect();
+    let entry = |row: usize| {
+        [
+            keys - new_rows + 1 + row % new_rows,
+            2 * rows + row / new_rows * blocks,
+        ]
+    };
+    let table = (0..rows).flat_map(entry).chain(0..sequences * blocks);
+    let table = gpu.upload_words(table.map(|word| word as u32).collect());
+    let queries = seeded_tensor(gpu, [rows, heads * key_dim]);
+    Workload {
+        bytes: bytes as f64,
+        operations: (rows * heads * (2 * keys - new_rows) * (key_dim + value_dim)) as f64,
+        launches: caches.len().max(MIN_GRAPH_LAUNCHES),
+        operation: Box::new(move |gpu, count| {
+            let table = BlockTable::new(table.clone(), rows, BLOCK_TOKENS, keys);
+            let attend = |buffer: &GpuBuffer| {
+                let slots = gpu.wrap(buffer.clone(), [bytes / 4 / slot_len, slot_len]);
+                let mut cache = GpuKvCache::from_tensor(gpu, slots);
+                cache.dtype = DType::F16;
+                if is_latent {
+                    let queries = queries.clone().reshape([rows, heads, key_dim]);
+                    cache
+                        .attend_mla_as(LATENT, queries, &table, DType::BF16)
+                        .flatten(1, 2)
+                } else {
+                    cache.attend_cached(
+                        GROUPED,
+                        &GpuBuffer::from_tensor(queries.clone()),
+                        &table,
+                        DType::BF16,
+                    )
+                }
+            };
+            caches
+                .iter()
+                .cycle()
+                .take(count)
+                .map(attend)
+                .last()
+                .expect("it runs once")
+        }),
+    }
+}
+
+fn matrix_copies(
+    gpu: &Gpu,
+    format: Format,
+    shape @ [outputs, inputs]: [usize; 2],
+) -> Arc<Vec<GpuMatrix>> {
+    let numbers: Vec<_> = seeded_values(POOL_NUMBERS + inputs, 2)
+        .iter()
+        .map(|x| x / 32.0)
+        .collect();
+    let halves: Vec<_> = numbers
+        .iter()
+        .flat_map(|x| bf16::from_f32(*x).to_le_bytes())
+        .collect();
+    let nibbles: Vec<_> = halves.iter().step_by(2).map(|byte| byte % 16).collect();
+    let start = |output: usize| output * 7919 % POOL_NUMBERS;
+    let create = || match format {
+        Format::Bf16 => {
+            let row = |output| WeightRow::Raw {
+                number: RawDtype::Bf16,
+                bytes: &halves[2 * start(output)..][..2 * inputs],
+                scales: &[],
+                group_size: 0,
+            };
+            GpuMatrix::new(gpu, PackedWeightFormat::F16, shape, row, None)
+        }
+        Format::Awq => {
+            let row = |output, codes: &mut [u8], scales: &mut [GroupScale]| {
+                codes.copy_from_slice(&nibbles[start(output)..][..inputs]);
+                scales.fill(GroupScale::ZeroPoint {
+                    scale: 1.0 / 256.0,
+                    zero: 8,
+                });
+            };
+            GpuMatrix::from_integers(gpu, WeightEncoding::ZeroPointNibbles(128), shape, row, None)
+        }
+        Format::Int4 => {
+            let row = |output| WeightRow::F32(&numbers[start(output)..][..inputs]);
+            GpuMatrix::new(gpu, PackedWeightFormat::Int4, shape, row, None)
+        }
+    };
+    let bits = if format == Format::Bf16 { 16 } else { 4 };
+    Arc::new(
+        std::iter::repeat_with(create)
+            .take(copies_of(outputs * inputs * bits / 8))
+            .collect(),
+    )
+}
+
+fn copies_of(bytes: usize) -> usize {
+    MIN_ROTATED_BYTES.div_ceil(bytes).min(MAX_GRAPH_LAUNCHES)
+}
+
+fn seeded_tensor(gpu: &Gpu, shape @ [rows, width]: [usize; 2]) -> Tensor<2> {
+    gpu.tensor(seeded_values(rows * width, 3), shape)
+}
