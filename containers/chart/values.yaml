@@ -15,8 +15,8 @@ model:
   volume: {}
   # The name that requests use. Empty: the file's name in lower case.
   name: ""
-  # MAX_BATCH_SIZE: how many requests one replica runs at once.
-  maxBatchSize: 32
+  # MAX_BATCH_SIZE: how many requests one replica runs at once. Empty: 32, or on GPUs up to 256.
+  maxBatchSize: ""
   # More options for `izar models deploy`, such as "--quant int8". One that you remove keeps its last value.
   options: ""
   # Helm waits for the import, and fails if the model or its options are refused.

@@ -54,7 +54,9 @@ impl WarmUpPlan {
 
     pub fn new(options: &ModelOptions, max_context: usize) -> Self {
         let max_rows = if options.has_draft_tokens {
-            draft::MAX_SPECULATIVE_STEP_ROWS.min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
+            draft::MAX_SPECULATIVE_STEP_ROWS
+                .min(options.max_batch * (1 + draft::MAX_DRAFT_TOKENS))
+                .max(options.max_batch)
         } else {
             options.max_batch
         };
@@ -201,6 +203,6 @@ mod tests {
         assert_eq!(rows(2, 50), [1, 2, 4, 8, 16, 32, 50]);
         assert_eq!(rows(32, 3), [1, 2, 3]);
         assert_eq!(rows(20, 600)[15..], [16, 24, 32, 64, 128, 256, 512, 600]);
-        assert_eq!(rows(1000, 8192)[20..], [96, 128, 256, 512, 1024, 2048]);
+        assert_eq!(rows(1000, 8192)[20..], [96, 128, 192, 256, 512, 1024, 2048]);
     }
 }

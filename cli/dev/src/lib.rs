@@ -83,8 +83,8 @@ pub struct DevArgs {
     /// Number of replicas [default: one for each agent]
     #[arg(long)]
     replicas: Option<u32>,
-    /// Maximum number of requests that one replica processes concurrently [default: 32, or 256
-    /// for echo]
+    /// Maximum number of requests that one replica processes concurrently [default: as in izar
+    /// models deploy, or 256 for echo]
     #[arg(long)]
     max_batch: Option<u32>,
     /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:

@@ -35,7 +35,7 @@ pub struct DeployArgs {
     /// [default: 1]
     #[arg(long)]
     replicas: Option<u32>,
-    /// Maximum number of requests that one replica processes concurrently [default: 32; 4 with llama.cpp]
+    /// Maximum number of requests that one replica processes concurrently [default: 32; on GPUs, what the cache holds, from 32 to 256; 4 with llama.cpp]
     #[arg(long)]
     max_batch: Option<u32>,
     /// Maximum number of prompt and answer tokens combined; 0 means the model's own limit [default:

@@ -49,7 +49,7 @@ pub struct ModelPlanArgs {
     /// Require this context, and count requests of this length [default: count those of 4096 tokens]
     #[arg(long, value_name = "TOKENS")]
     max_context: Option<u32>,
-    /// Maximum number of requests that one replica processes concurrently [default: 32]
+    /// Maximum number of requests that one replica processes concurrently [default: 32; on GPUs, what the cache holds, from 32 to 256]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=4096))]
     max_batch: Option<u32>,
     /// Count the memory of this draft: mtp, or a smaller model (imported if MODEL is, otherwise a path) [default: none]
@@ -302,9 +302,16 @@ fn format_report(report: &SizingReport, deploy_hint: &DeployCommandHint) -> Stri
         .map(|server| format_server(server, deploy_hint))
         .collect();
     let disks: String = report.disks.iter().map(format_disks).collect();
+    // The batch depends on the GPUs, and a report has only one.
+    let has_gpus = report.servers.iter().any(|server| server.hardware.gpus > 0);
+    let place = if has_gpus && report.servers.len() > 1 {
+        " on the first server that fits"
+    } else {
+        ""
+    };
     format!(
         "{tables}Memory is for each GPU or host, with nothing else on it. The full context has {} tokens.\n\
-         REQUESTS of {} tokens fit the cache together; a replica runs up to {} at once (--max-batch).\n{disks}",
+         REQUESTS of {} tokens fit the cache together; a replica{place} runs up to {} at once (--max-batch).\n{disks}",
         report.context, report.request_tokens, report.max_batch
     )
 }

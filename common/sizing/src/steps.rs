@@ -17,9 +17,12 @@ pub const MAX_GPU_PREFILL_TOKENS: usize = 2048;
 pub const MAX_GPU_QUERY_KEY_PAIRS: usize = 1 << 29;
 
 /// The batch sizes (rows) of the steps that a GPU captures as CUDA graphs. Each graph keeps its tensors.
-pub const CUDA_GRAPH_BATCH_SIZES: [usize; 22] = [
-    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 24, 32, 48, 64, 96, 128,
+pub const CUDA_GRAPH_BATCH_SIZES: [usize; 24] = [
+    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 24, 32, 48, 64, 96, 128, 192, 256,
 ];
+
+/// Draft tokens can fill a step to this many rows, however small the batch is.
+const MIN_PLANNED_GRAPH_ROWS: usize = 128;
 
 /// A GPU pads the rows of a large step to a multiple of this.
 const STEP_ROW_ALIGNMENT: usize = 64;
@@ -84,7 +87,12 @@ impl ModelFootprint {
         let row = self.elements_per_token(engine) + copies * self.config.vocab_size;
         let context = self.max_context(engine) as usize;
         let graph = |rows: &usize| rows * row + self.peak_score_elements(rows * context);
-        CUDA_GRAPH_BATCH_SIZES.iter().map(graph).sum()
+
+        // A step is padded to the next graph, and urgent sequences run beside a full batch.
+        let sequences = engine.max_batch as usize + EXTRA_SEQUENCE_SLOTS as usize;
+        let max_rows = sequences.max(MIN_PLANNED_GRAPH_ROWS);
+        let count = CUDA_GRAPH_BATCH_SIZES.partition_point(|rows| *rows < max_rows) + 1;
+        CUDA_GRAPH_BATCH_SIZES.iter().take(count).map(graph).sum()
     }
 
     /// The activations that a layer holds for each token, without an indexer's scores.

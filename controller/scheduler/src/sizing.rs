@@ -1,4 +1,4 @@
-//! Chooses the precision, the split and the KV cache size that an operator has left open.
+//! Chooses the precision, the split, the KV cache size and the batch that an operator has left open.
 //!
 //! Quality comes first: the checkpoint's own precision on more GPUs beats quantized weights on fewer. Within a
 //! precision, a split that divides the model evenly beats an uneven one on fewer GPUs. The choice is made once, and
@@ -13,7 +13,7 @@ use izar_common::wire::agent::{
     ComputeDevice, DEFAULT_KV_CACHE_BYTES, EngineOptions, KernelBackend, WeightQuantization,
 };
 use izar_common::wire::level;
-use izar_sizing::ModelFootprint;
+use izar_sizing::{CUDA_GRAPH_BATCH_SIZES, ModelFootprint};
 
 /// The maximum processes per worker: twice the device count of the largest common servers.
 pub const MAX_SPLIT_RANKS: u32 = 16;
@@ -191,6 +191,38 @@ pub fn grow_cache_for_batch(
         },
         cache_bytes,
     }
+}
+
+/// The `max_batch` of a new deployment on GPUs with `free_bytes` each: the largest size of a CUDA graph for which the KV
+/// cache holds a request of [`MIN_CONTEXT_TOKENS`] in each row. Other deployments keep the batch of `engine`.
+///
+/// States, windows, logits and graphs grow with the batch, and take their memory from the cache. So this follows
+/// [`choose_options`], and never costs precision, GPUs or context. Nor does it lower the batch, because many requests
+/// are shorter.
+pub fn default_batch(footprint: &ModelFootprint, engine: &EngineOptions, free_bytes: u64) -> u32 {
+    if !engine.device.is_cuda() || engine.kernels == KernelBackend::Reference {
+        return engine.max_batch;
+    }
+    let cache_tokens = |max_batch: u32| {
+        let engine = EngineOptions {
+            max_batch,
+            ..engine.clone()
+        };
+        fit_into_memory(footprint, &engine, false, free_bytes).map_or(0, |choice| {
+            footprint.kv_cache(&engine).tokens(choice.cache_bytes)
+        })
+    };
+    let max_context = footprint.max_context(engine);
+    let context = cache_tokens(engine.max_batch).min(max_context);
+    let request_tokens = max_context
+        .min(MIN_CONTEXT_TOKENS)
+        .next_multiple_of(PREFIX_BLOCK_TOKENS as u64);
+
+    let largest_first = CUDA_GRAPH_BATCH_SIZES.iter().rev().map(|rows| *rows as u32);
+    largest_first
+        .take_while(|batch| *batch > engine.max_batch)
+        .find(|batch| cache_tokens(*batch) >= context.max(u64::from(*batch) * request_tokens))
+        .unwrap_or(engine.max_batch)
 }
 
 /// The minimum memory of each process or GPU of a worker.

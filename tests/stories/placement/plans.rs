@@ -11,11 +11,11 @@ const MARKS: [&str; 2] = ["<!-- plan -->\n", "<!-- /plan -->"];
 const PAGES: [(&str, &str); 2] = [
     (
         "docs/gpu-setup.md",
-        "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 by default). Each column is a `--split`. **Bold** formats round the weights; a dash does not fit.",
+        "Calculated by `izar models plan MODEL --gpus 8xA100-80GB`: the longest context/how many 4K-token requests fit the cache (`--max-batch` allows 32 to 256 by default). Each column is a `--split`. **Bold** formats round the weights; a dash does not fit.",
     ),
     (
         "docs/zh-CN/gpu-setup.md",
-        "下表由 `izar models plan <model> --gpus 8xA100-80GB` 计算得出，每格为“最长上下文/缓存可同时容纳的 4K token 请求数”（`--max-batch` 默认只允许 32 个），每列对应一个 `--split` 值。**粗体**表示权重须量化为该格式，“–”表示显存不足。",
+        "下表由 `izar models plan <model> --gpus 8xA100-80GB` 计算得出，每格为“最长上下文/缓存可同时容纳的 4K token 请求数”（`--max-batch` 默认允许 32 至 256 个），每列对应一个 `--split` 值。**粗体**表示权重须量化为该格式，“–”表示显存不足。",
     ),
 ];
 
@@ -271,6 +271,24 @@ fn the_default_split_is_even_unless_the_server_has_too_few_gpus() {
         let mut layouts = server["layouts"].as_array().unwrap().iter();
         let default = layouts.find(|layout| layout["default"] == true).unwrap();
         assert_eq!(default["split"], split, "{name} on {gpus} GPUs");
+    }
+}
+
+#[test]
+fn a_plan_has_the_batch_that_the_cache_holds() {
+    for (name, options, batch) in [
+        ("R1-Distill-Qwen-7B", "", 256),
+        ("R1-Distill-Qwen-7B", "--max-batch 32", 32),
+        ("R1-Distill-Llama-8B", "", 96),
+        ("R1-Distill-Qwen-32B", "", 32),
+        ("R1, V3, V3.1", "", 64),
+    ] {
+        let said = plan(&published(name), &format!("--gpus 8xA100-80GB {options}")).stdout;
+        assert_eq!(
+            number_after(&said, "a replica runs up to "),
+            batch,
+            "{said}"
+        );
     }
 }
 

@@ -467,6 +467,9 @@ fn build_deployment(
             is_auto,
             grow_for_replicas,
         )?;
+        if old.is_none() && request.max_batch.is_none() {
+            deployment.engine.max_batch = sizing::choose_batch(config, fleet, &deployment);
+        }
     }
     draft::check_layers(&deployment, old, fleet)?;
     notes.extend(draft::size_note(&deployment, fleet));

@@ -281,6 +281,51 @@ pub(super) fn choose_engine_options(
     Ok((choice.engine, Vec::from_iter(note.flatten())))
 }
 
+/// The batch of a new deployment whose other options are chosen. The smallest GPU that could hold a replica decides, so
+/// that replicas can still move after a failure. If no such GPU is known, the batch stays.
+pub(super) fn choose_batch(
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+    deployment: &Deployment,
+) -> u32 {
+    let engine = &deployment.engine;
+    let Some(footprint) = fleet.footprint_with_draft(&deployment.revision, engine) else {
+        return engine.max_batch;
+    };
+    let everywhere = Deployment {
+        replicas: MAX_DEPLOYMENT_REPLICAS,
+        ..deployment.clone()
+    };
+    let when_empty = planner::memory_per_replica(
+        config,
+        fleet,
+        &everywhere,
+        WorkersCountedForMemoryFit::Nothing,
+    );
+    let beside_others = planner::memory_per_replica(
+        config,
+        fleet,
+        deployment,
+        WorkersCountedForMemoryFit::OtherDeployments,
+    );
+    let needed_bytes = sizing::min_memory_bytes(&footprint, engine);
+    let memory = when_empty.into_iter().chain(beside_others);
+    let Some(free_bytes) = memory.filter(|free| *free >= needed_bytes).min() else {
+        return engine.max_batch;
+    };
+
+    let mut grown = deployment.clone();
+    grown.engine.max_batch = sizing::default_batch(&footprint, engine, free_bytes);
+    // Replicas with a fixed cache may share a GPU, and then need its memory several times.
+    let is_placed = |deployment: &Deployment| {
+        planner::predict_placement(config, fleet, deployment) == PlacementFeasibility::Placed
+    };
+    if grown != *deployment && !is_placed(&grown) && is_placed(deployment) {
+        return engine.max_batch;
+    }
+    grown.engine.max_batch
+}
+
 impl DeploymentSizer<'_> {
     fn memory_per_replica(
         &self,

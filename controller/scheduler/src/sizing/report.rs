@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::hardware::ServerDeviceGroup;
 use super::{
     AutoSizingFlags, MAX_SPLIT_RANKS, MIN_CONTEXT_TOKENS, USABLE_HOST_MEMORY_PERCENT, advice,
-    candidate_precisions, choose_options, fit_into_memory, grow_cache_for_batch,
+    candidate_precisions, choose_options, default_batch, fit_into_memory, grow_cache_for_batch,
 };
 use crate::disks::DiskRequirement;
 
@@ -23,6 +23,7 @@ pub struct SizingReport {
     pub context: u64,
     /// The length of the requests that [`Layout::requests`] counts.
     pub request_tokens: u64,
+    // That of the default layout on the first server that has one.
     pub max_batch: u32,
     pub servers: Vec<ServerReplicaLayouts>,
     /// Missing if the size of its files is not known.
@@ -122,24 +123,38 @@ impl SizingReport {
             cache: true,
             feature_level: inputs.feature_level.unwrap_or(level::NEWEST_FEATURE_LEVEL),
         };
-        let size_one = |hardware| size_server(footprint, hardware, &engine, auto, request_tokens);
+        let is_batch_auto = inputs.max_batch.is_none();
+        let size_one = |hardware| {
+            size_server(
+                footprint,
+                hardware,
+                &engine,
+                auto,
+                is_batch_auto,
+                request_tokens,
+            )
+        };
+        let (servers, batches): (Vec<_>, Vec<_>) = hardware.into_iter().map(size_one).unzip();
+        let first_batch = batches.into_iter().flatten().next();
         Ok(Self {
             context,
             request_tokens,
-            max_batch: engine.max_batch,
-            servers: hardware.into_iter().map(size_one).collect(),
+            max_batch: first_batch.unwrap_or(engine.max_batch),
+            servers,
             disks: None,
         })
     }
 }
 
+/// Also returns the batch of the default layout, if there is one.
 fn size_server(
     footprint: &ModelFootprint,
     hardware: ServerDeviceGroup,
     engine: &EngineOptions,
     auto: AutoSizingFlags,
+    is_batch_auto: bool,
     request_tokens: u64,
-) -> ServerReplicaLayouts {
+) -> (ServerReplicaLayouts, Option<u32>) {
     let device = if hardware.gpus == 0 {
         ComputeDevice::Cpu
     } else {
@@ -160,6 +175,14 @@ fn size_server(
     let full_context_split = default
         .as_ref()
         .and_then(|choice| advice::full_context_split(footprint, choice, available_memory));
+    let batch_of = |engine: &EngineOptions| {
+        if is_batch_auto {
+            default_batch(footprint, engine, free_bytes)
+        } else {
+            engine.max_batch
+        }
+    };
+    let max_batch = default.as_ref().map(|choice| batch_of(&choice.engine));
     let default = default.map(|choice| (choice.engine.split, choice.engine.quant));
 
     let ngram_table_bytes = footprint.ngram_table_bytes();
@@ -168,7 +191,8 @@ fn size_server(
         .filter(|_| ngram_table_bytes > 0)
         .map(|bytes| bytes / 100 * USABLE_HOST_MEMORY_PERCENT);
 
-    let layout = |engine: EngineOptions| {
+    let layout = |mut engine: EngineOptions| {
+        engine.max_batch = batch_of(&engine);
         let choice = fit_into_memory(footprint, &engine, true, free_bytes)
             .map(|choice| grow_cache_for_batch(footprint, choice, free_bytes));
         let cache_bytes = choice.as_ref().map_or(0, |choice| choice.cache_bytes);
@@ -223,11 +247,12 @@ fn size_server(
         .map(layout)
         .collect();
     let has_shortfall = default.is_none() && !layouts.is_empty();
-    ServerReplicaLayouts {
+    let server = ServerReplicaLayouts {
         hardware,
         layouts,
         full_context_split,
         shortfall: has_shortfall
             .then(|| advice::describe_shortfall(footprint, engine, auto, available_memory)),
-    }
+    };
+    (server, max_batch)
 }

@@ -45,6 +45,7 @@ pub fn warning(
         quant,
         split,
         cache_bytes,
+        max_batch,
         ..
     } = on_gpus.engine;
     let cache_mib = cache_bytes.div_ceil(1 << 20);
@@ -57,6 +58,7 @@ pub fn warning(
             .cache_bytes
             .is_none()
             .then(|| flag("cache-mib", &cache_mib)),
+        (max_batch != desired.engine.max_batch).then(|| flag("max-batch", &max_batch)),
     ];
     let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");
     Some(format!(
@@ -124,10 +126,31 @@ mod tests {
     }
 
     #[test]
+    fn only_a_new_deployment_on_gpus_gets_the_batch_that_its_cache_holds() {
+        let batch = |gpus: &[u64], body: Value| Site::new(gpus).deploy(body).0.max_batch;
+        // A request of 4,096 tokens takes 1 GiB, and the weights and the steps about 65.
+        let on_gpus = || json!({"device": "cuda"});
+        assert_eq!(batch(&[80], on_gpus()), 32);
+        assert_eq!(batch(&[141], on_gpus()), 64);
+        assert_eq!(batch(&[512], on_gpus()), 256);
+        assert_eq!(batch(&[512, 141], on_gpus()), 64);
+        assert_eq!(batch(&[], on_gpus()), 32);
+        let fixed_cache = json!({"device": "cuda", "cache_bytes": 100_u64 << 30});
+        assert_eq!(batch(&[512], fixed_cache), 96);
+        assert_eq!(batch(&[512], json!({"device": "cpu"})), 32);
+
+        let mut site = Site::new(&[512]);
+        let (stated, _) = site.deploy(json!({"device": "cuda", "max_batch": 32}));
+        assert_eq!(stated.max_batch, 32);
+        assert_eq!(site.deploy(on_gpus()).0, stated);
+    }
+
+    #[test]
     fn the_warning_repeats_no_flag_of_the_request() {
         let (_, said) = Site::new(&[80]).deploy(json!({"quant": "int8", "max_context": 512}));
         let said = said.unwrap();
-        let advice = "add `--device cuda --split 1 --cache-mib 0` to the same command";
+        let advice =
+            "add `--device cuda --split 1 --cache-mib 0 --max-batch 256` to the same command";
         assert!(said.ends_with(advice), "{said}");
     }
 

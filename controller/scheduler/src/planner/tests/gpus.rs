@@ -635,3 +635,22 @@ fn a_model_larger_than_a_gpu_needs_the_server_s_memory_for_its_experts_and_a_dis
     cluster.a1().model_disk = Some(disk(550).into());
     assert_eq!(cluster.settle(), "a1:0");
 }
+
+#[test]
+fn a_larger_default_batch_costs_no_context() {
+    let config = MODEL.replace("131072", "1048576");
+    let footprint = ModelFootprint::from_json("config.json", config.as_bytes()).unwrap();
+    let engine = EngineOptions {
+        device: ComputeDevice::AnyCuda,
+        quant: WeightQuantization::Native,
+        ..EngineOptions::default()
+    };
+    let batch = |cache_gib: u64| {
+        let free_bytes = footprint.fixed_bytes(&engine) + cache_gib * GIB;
+        sizing::default_batch(&footprint, &engine, free_bytes)
+    };
+    // The full context takes 256 GiB, as do 256 requests. Their steps take 0.9 GiB more than those of 32.
+    assert_eq!(batch(200), 32);
+    assert_eq!(batch(256), 32);
+    assert_eq!(batch(258), 256);
+}
