@@ -11,7 +11,7 @@ use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::Error;
 use izar_models::encoder::TextEncoder;
 
-use super::executor::{ExecutorEvent, ModelExecutor};
+use super::executor::{ExecutorEvent, ModelExecutor, StepQueue};
 use super::inputs::{EmbeddingInputLimits, EmbeddingQueue, EmbeddingStepLimits};
 use super::{EngineLifecycle, InferenceEngine, JobEventList, StepProgressTracker};
 
@@ -56,10 +56,11 @@ impl EmbeddingEngine {
     ) -> anyhow::Result<Self> {
         let load = move || {
             let (mut encoder, properties) = load()?;
-            let compute_step = move |inputs: Vec<Vec<TokenId>>, abort_flag: &AtomicBool| {
-                let inputs: Vec<&[TokenId]> = inputs.iter().map(Vec::as_slice).collect();
-                encoder.embed_unless_stopped(&inputs, abort_flag)
-            };
+            let compute_step =
+                move |inputs: Vec<Vec<TokenId>>, abort_flag: &AtomicBool, _: &mut StepQueue<_>| {
+                    let inputs: Vec<&[TokenId]> = inputs.iter().map(Vec::as_slice).collect();
+                    encoder.embed_unless_stopped(&inputs, abort_flag)
+                };
             Ok((compute_step, properties))
         };
         Ok(Self {

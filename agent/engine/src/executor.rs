@@ -6,6 +6,7 @@
 //! threads sleep.
 
 mod model_runner;
+mod step_queue;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use super::images::ImageEncodeResult;
 pub use super::step::SamplersBySequence;
 use super::step::{PromptLogprobsResult, SamplingResult, ScheduledStep};
 use model_runner::ModelRunner;
+pub use step_queue::StepQueue;
 
 /// The most steps that wait for the executor: the current one, and one scheduled ahead.
 const MAX_QUEUED_STEPS: usize = 2;
@@ -102,7 +104,9 @@ impl ModelExecutor {
             let (loaded, draft_setup) = load()?;
             let (mut runner, properties) = ModelRunner::warm_up(loaded, draft_setup)?;
             Ok((
-                move |step, abort_flag: &AtomicBool| runner.execute_step(step, abort_flag),
+                move |step, abort_flag: &AtomicBool, queue: &mut StepQueue<_>| {
+                    runner.execute_step(step, abort_flag, queue)
+                },
                 properties,
             ))
         };
@@ -118,7 +122,7 @@ where
 {
     /// Starts the thread. `load` returns the model as a function that computes a step, or returns `None` soon after its
     /// second argument is set. The thread calls `wake` after each event.
-    pub fn spawn<C: FnMut(S, &AtomicBool) -> Option<R> + Send + 'static>(
+    pub fn spawn<C: FnMut(S, &AtomicBool, &mut StepQueue<S>) -> Option<R> + Send + 'static>(
         threads: ThreadPoolConfig,
         load: impl FnOnce() -> Result<(C, P), Error> + Send + 'static,
         wake: impl Fn() + Send + 'static,
@@ -138,7 +142,7 @@ where
             if let Err(last_event) = run_executor(
                 &threads,
                 load,
-                &step_receiver,
+                StepQueue::new(step_receiver),
                 &thread_abort_flag,
                 &send_event,
             ) {
@@ -171,10 +175,15 @@ where
 }
 
 /// Loads the model and computes steps until the handle is dropped. An error is the last event to report.
-fn run_executor<S: Send, P: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R> + Send>(
+fn run_executor<
+    S: Send,
+    P: Send,
+    R: Send,
+    C: FnMut(S, &AtomicBool, &mut StepQueue<S>) -> Option<R> + Send,
+>(
     threads: &ThreadPoolConfig,
     load: impl FnOnce() -> Result<(C, P), Error> + Send,
-    steps: &Receiver<S>,
+    mut steps: StepQueue<S>,
     abort_flag: &AtomicBool,
     send_event: &impl Fn(ExecutorEvent<P, R>),
 ) -> Result<(), ExecutorEvent<P, R>> {
@@ -197,10 +206,10 @@ fn run_executor<S: Send, P: Send, R: Send, C: FnMut(S, &AtomicBool) -> Option<R>
         .map_err(|error| ExecutorEvent::LoadFailed(format!("{:#}", anyhow::Error::new(error))))?;
     launch_errors::check().map_err(|error| ExecutorEvent::LoadFailed(error.to_string()))?;
     send_event(ExecutorEvent::Loaded(properties));
-    while let Ok(step) = steps.recv() {
+    while let Some(step) = steps.pop() {
         let started_at = Instant::now();
         let core_claim = cores::claim();
-        let output = catch_faults(|| pool.install(|| compute_step(step, abort_flag)));
+        let output = catch_faults(|| pool.install(|| compute_step(step, abort_flag, &mut steps)));
         drop(core_claim);
         send_event(match output.map_err(ExecutorEvent::Broken)? {
             Some(output) => ExecutorEvent::StepFinished {

@@ -15,7 +15,7 @@ use izar_kernels::cpu::pool::ThreadPoolConfig;
 use izar_models::Error;
 use izar_models::whisper::{WhisperModel, WhisperSamplingParams};
 
-use super::executor::{ExecutorEvent, ModelExecutor};
+use super::executor::{ExecutorEvent, ModelExecutor, StepQueue};
 use super::inputs::EmbeddingInputLimits;
 use super::sampler::splitmix64;
 use super::{EngineLifecycle, InferenceEngine, JobEventList, StepProgressTracker};
@@ -69,7 +69,9 @@ impl TranscriptionEngine {
     ) -> anyhow::Result<Self> {
         let load = move || {
             let (whisper, limits) = load()?;
-            let compute_step = move |request: TranscriptionRequest, abort_flag: &AtomicBool| {
+            let compute_step = move |request: TranscriptionRequest,
+                                     abort_flag: &AtomicBool,
+                                     _: &mut StepQueue<_>| {
                 let uniform = |position: usize| {
                     let bits = splitmix64(splitmix64(request.seed).wrapping_add(position as u64));
                     (bits >> 11) as f64 / (1_u64 << 53) as f64

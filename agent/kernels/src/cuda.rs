@@ -105,9 +105,22 @@ pub use {
     linear::MatmulEpilogue,
     matrix::{GpuMatrix, MatrixStackBuilder, WeightEncoding},
     recurrent::{GpuDeltaRule, GpuStateSlotTable},
+    sampler::PendingTokens,
     step::{GpuAttentionMetadata, GpuStepRunner, bucket_rows},
     windowed::InPlaceRopeOp,
 };
+
+/// Without GPUs, no tokens are ever pending.
+#[cfg(not(feature = "gpu"))]
+#[derive(Debug, Clone)]
+pub enum PendingTokens {}
+
+#[cfg(not(feature = "gpu"))]
+impl PendingTokens {
+    pub fn select(&self, _indexes: &[usize]) -> Self {
+        match *self {}
+    }
+}
 
 /// Whether this build can use NVIDIA GPUs.
 pub const IS_CUDA_BUILT: bool = cfg!(feature = "cuda");

@@ -283,8 +283,7 @@ impl DeviceOps {
         rope_pairs: usize,
         magnitude: f32,
     ) -> AttentionMetadata {
-        let cos: Vec<f32> = angles.iter().map(|a| a.cos() * magnitude).collect();
-        let sin: Vec<f32> = angles.iter().map(|a| a.sin() * magnitude).collect();
+        let (cos, sin) = cosines_and_sines(angles, magnitude);
         let shape = [angles.len() / rope_pairs.max(1), 1, rope_pairs];
         let backend = match &self.backend {
             ComputeBackend::Reference => {
@@ -597,6 +596,18 @@ impl AttentionMetadata {
         };
         rotation
     }
+}
+
+/// A GPU idles while these are computed, so a large step uses all threads.
+fn cosines_and_sines(angles: &[f32], magnitude: f32) -> (Vec<f32>, Vec<f32>) {
+    const ANGLES_PER_TASK: usize = 1024;
+    let mut pairs = vec![(0.0, 0.0); angles.len()];
+    cpu::pool::for_each_chunk(&mut pairs, ANGLES_PER_TASK, |task, pairs| {
+        for (pair, angle) in pairs.iter_mut().zip(&angles[task * ANGLES_PER_TASK..]) {
+            *pair = (angle.cos() * magnitude, angle.sin() * magnitude);
+        }
+    });
+    pairs.into_iter().unzip()
 }
 
 /// Creates a [`SequenceSpan`].

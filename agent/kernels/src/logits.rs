@@ -7,6 +7,7 @@ use izar_common::chat::TokenId;
 
 #[cfg(feature = "gpu")]
 use crate::cuda::Gpu;
+use crate::cuda::PendingTokens;
 use crate::{ComputeBackend, DeviceOps, GpuSamplingParams};
 
 /// Logits `[rows, vocab_size]`, with one row for each requested token, in the batch's order. Use them before the
@@ -94,12 +95,18 @@ impl Logits {
 
     /// Samples a token for each of `all_params`, and waits for them. A row has none if no allowed logit is a number.
     ///
+    /// Before it waits, `meanwhile` may launch the next step, which overwrites the logits.
+    ///
     /// Panics unless the logits are on a GPU.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
-    pub fn sample_on_gpu(&self, all_params: &[GpuSamplingParams]) -> Vec<Option<TokenId>> {
+    pub fn sample_on_gpu(
+        &self,
+        all_params: &[GpuSamplingParams],
+        meanwhile: impl FnOnce(PendingTokens),
+    ) -> Vec<Option<TokenId>> {
         #[cfg(feature = "gpu")]
         if let Some((gpu, logits)) = &self.gpu {
-            return gpu.sample(logits.clone(), all_params);
+            return gpu.sample_and_continue(logits.clone(), all_params, meanwhile);
         }
         unreachable!("the host samples from its own logits")
     }

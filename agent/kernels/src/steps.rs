@@ -4,7 +4,6 @@
 use burn::tensor::Tensor;
 use izar_common::chat::TokenId;
 
-#[cfg(feature = "gpu")]
 use super::cuda;
 use super::{AllReduce, AttentionMetadata, DeviceOps};
 
@@ -44,6 +43,14 @@ impl DeviceStepRunner {
             return steps.would_capture(tokens);
         }
         false
+    }
+
+    /// Makes the next step take these tokens in place of its own. It must not capture a graph.
+    pub fn feed_tokens(&mut self, tokens: cuda::PendingTokens) {
+        #[cfg(feature = "gpu")]
+        self.on_gpu().feed_tokens(tokens);
+        #[cfg(not(feature = "gpu"))]
+        match tokens {}
     }
 
     /// The runner of a GPU, for a model with inputs of its own.

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use burn::tensor::Tensor;
 use izar_formats::model::config::draft::{self, DraftLayerConfig};
 use izar_formats::model::config::{self, DecoderConfig, LayerSpec};
+use izar_kernels::cuda::PendingTokens;
 use izar_kernels::experts::MoeLayer;
 use izar_kernels::recurrent::{RecurrentStateSlots, StateSlotTable};
 use izar_kernels::{
@@ -408,6 +409,13 @@ impl CausalLm for DecoderModel {
         let logits = self.forward_recurrent(&mut slots, batch, abort_flag);
         self.state_slots = Some(slots);
         logits
+    }
+    fn forward_ahead(&mut self, batch: &ForwardBatch, tokens: PendingTokens) -> Option<Logits> {
+        if self.step_runner.would_capture_graph(batch.tokens.len()) {
+            return None;
+        }
+        self.step_runner.feed_tokens(tokens);
+        Some(self.forward(batch))
     }
     fn weight_bytes(&self) -> usize {
         let DecoderStack {

@@ -205,6 +205,15 @@ pub trait CausalLm: Send {
         let _ = abort_flag;
         Some(self.forward(batch))
     }
+    /// Like `forward`, for a decode step whose tokens a GPU is still sampling. If the model needs them on the host, it
+    /// does nothing and returns `None`.
+    fn forward_ahead(
+        &mut self,
+        _batch: &ForwardBatch,
+        _tokens: izar_kernels::cuda::PendingTokens,
+    ) -> Option<Logits> {
+        None
+    }
     /// Frees what other processes hold of the adapters that were dropped. A step does that too.
     fn release_adapters(&mut self) {}
     /// The memory of the weights, in bytes.

@@ -3,14 +3,16 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use izar_common::chat::{TokenId, TokenLogprobs};
+use izar_kernels::Logits;
 use izar_kernels::cpu::pool;
-use izar_kernels::{Logits, gpu_counters};
+use izar_kernels::cuda::PendingTokens;
+use izar_kernels::gpu_counters::{self, GpuCounters};
 use izar_models::{CausalLm, Error, LoadedModel};
 
-use super::{LanguageModelProperties, StepOutput};
+use super::{LanguageModelProperties, StepOutput, StepQueue};
 use crate::draft::{DraftSetup, SpeculativeDrafter};
 use crate::images::ImageEncoder;
 use crate::sampler::{self, Sampler, SamplingFailure};
@@ -21,6 +23,10 @@ use crate::step::{
 
 const MISSING_SAMPLER_MESSAGE: &str = "a sequence has a sampler before it samples";
 
+/// While a GPU computes a decode step, the executor waits this long for the next one, to launch it too. The main thread
+/// schedules it far sooner if it can at all, and a real model's step takes longer.
+const NEXT_STEP_TIMEOUT: Duration = Duration::from_micros(700);
+
 /// A language model, and the state that lasts from one step to the next.
 pub struct ModelRunner {
     model: Box<dyn CausalLm>,
@@ -29,6 +35,14 @@ pub struct ModelRunner {
     samplers: SamplersBySequence,
     /// The tokens that the last step has sampled, which are the input of a step that was scheduled ahead.
     last_tokens: HashMap<SequenceId, TokenId>,
+    launched_step: Option<LaunchedStep>,
+}
+
+/// The forward pass of the next step, which was launched before its tokens were known. So the GPU never waits for the host.
+struct LaunchedStep {
+    logits: Logits,
+    /// They count when it is this step's turn.
+    counters: GpuCounters,
 }
 
 /// One token to sample, from a row of logits.
@@ -50,7 +64,7 @@ impl ModelRunner {
             .run(loaded.model.as_mut(), loaded.vocab_size)?;
         let drafter = draft_setup.map(|draft_setup| SpeculativeDrafter::new(draft_setup, &loaded));
         let drafter = drafter.transpose()?;
-        gpu_counters::update(|total| *total = gpu_counters::GpuCounters::default());
+        gpu_counters::update(|total| *total = GpuCounters::default());
         let tower_bytes = loaded
             .vision_tower
             .as_ref()
@@ -74,6 +88,7 @@ impl ModelRunner {
             drafter,
             samplers: SamplersBySequence::new(),
             last_tokens: HashMap::new(),
+            launched_step: None,
         };
         Ok((runner, properties))
     }
@@ -83,8 +98,9 @@ impl ModelRunner {
         &mut self,
         mut step: ScheduledStep,
         abort_flag: &AtomicBool,
+        queue: &mut StepQueue<ScheduledStep>,
     ) -> Option<StepOutput> {
-        if step.is_scheduled_ahead {
+        if step.is_scheduled_ahead && self.launched_step.is_none() {
             step.fill_input_tokens(&self.last_tokens);
         }
         for id in &step.finished_ids {
@@ -96,10 +112,10 @@ impl ModelRunner {
         let started_at = Instant::now();
         let chunks = step.batch.chunks.iter();
         let mut output = match chunks.map(|chunk| chunk.start + chunk.token_count).sum() {
-            0 => self.forward_and_sample(step, abort_flag),
-            positions => {
-                gpu_counters::measure_step(positions, || self.forward_and_sample(step, abort_flag))
-            }
+            0 => self.forward_and_sample(step, abort_flag, queue),
+            positions => gpu_counters::measure_step(positions, || {
+                self.forward_and_sample(step, abort_flag, queue)
+            }),
         }?;
         let token_of = |(id, sampled): &SamplingResult| Some((*id, sampled.as_ref().ok()?.token));
         self.last_tokens.clear();
@@ -122,6 +138,7 @@ impl ModelRunner {
         &mut self,
         mut step: ScheduledStep,
         abort_flag: &AtomicBool,
+        queue: &mut StepQueue<ScheduledStep>,
     ) -> Option<StepOutput> {
         let draft_tokens = self.drafter.as_mut().map_or_else(Vec::new, |drafter| {
             drafter.propose(self.model.as_mut(), &self.samplers, &mut step, abort_flag)
@@ -131,8 +148,27 @@ impl ModelRunner {
             return Some(StepOutput::default());
         }
         let started_at = Instant::now();
-        let logits = self.model.forward_abortable(&step.batch, abort_flag)?;
-        let sampled = sample_and_verify(&logits, &mut self.samplers, &step, &draft_tokens);
+        let mut requests = sample_requests(&step, &draft_tokens);
+        let logits = match self.launched_step.take() {
+            Some(LaunchedStep { logits, counters }) => {
+                gpu_counters::update(|total| *total += counters);
+                // The step also has a row for a sequence whose sampling has failed since.
+                requests.retain(|request| self.last_tokens.contains_key(&request.sequence_id));
+                logits
+            }
+            None => self.model.forward_abortable(&step.batch, abort_flag)?,
+        };
+        let sampled_ids: Vec<_> = requests.iter().map(|request| request.sequence_id).collect();
+        let only_decodes = self.drafter.is_none()
+            && step.logprob_requests.is_empty()
+            && step.batch.tokens.len() == step.sampling_ids.len();
+        let mut launch_next_step = |tokens| {
+            if only_decodes && let Some(next) = queue.peek(NEXT_STEP_TIMEOUT) {
+                self.launched_step = launch_ahead(self.model.as_mut(), next, &sampled_ids, &tokens);
+            }
+        };
+        let sampled =
+            sample_and_verify(&logits, &mut self.samplers, requests, &mut launch_next_step);
         let prompt_logprobs = compute_prompt_logprobs(&step.logprob_requests, &logits);
         let seconds = started_at.elapsed().as_secs_f64();
         let record_step = |drafter: &mut SpeculativeDrafter| {
@@ -147,14 +183,31 @@ impl ModelRunner {
     }
 }
 
-/// Samples a token for each of a step's `sampling_ids`, and another for each sequence that has sampled its draft token.
-/// This takes rounds, because a token depends on those before it, through penalties and grammars.
-fn sample_and_verify(
-    logits: &Logits,
-    samplers: &mut SamplersBySequence,
+/// Launches the forward pass of a step that was scheduled ahead. The `tokens` are those of the `sampled_ids`.
+fn launch_ahead(
+    model: &mut dyn CausalLm,
     step: &ScheduledStep,
-    draft_tokens: &[Vec<TokenId>],
-) -> Vec<SamplingResult> {
+    sampled_ids: &[SequenceId],
+    tokens: &PendingTokens,
+) -> Option<LaunchedStep> {
+    if !step.is_scheduled_ahead {
+        return None;
+    }
+    let index_of: HashMap<_, _> = sampled_ids.iter().zip(0..).collect();
+    let indexes = step.sampling_ids.iter().map(|id| index_of.get(id).copied());
+    let indexes: Vec<usize> = indexes.collect::<Option<_>>()?;
+    let before = gpu_counters::total();
+    let logits = model.forward_ahead(&step.batch, tokens.select(&indexes))?;
+    let counters = gpu_counters::total() - before;
+    gpu_counters::update(|total| *total = before);
+    Some(LaunchedStep { logits, counters })
+}
+
+/// The first token to sample for each of a step's `sampling_ids`.
+fn sample_requests<'a>(
+    step: &ScheduledStep,
+    draft_tokens: &'a [Vec<TokenId>],
+) -> Vec<SampleRequest<'a>> {
     let is_prompt_logprob_row = |row: &usize| {
         let has_row = |request: &PromptLogprobsRequest| {
             (request.first_row..request.first_row + request.tokens.len()).contains(row)
@@ -180,10 +233,20 @@ fn sample_and_verify(
         None,
         "a step requests only the rows that it uses"
     );
+    round
+}
 
+/// Samples a token for each request, and another for each sequence that has sampled its draft token. This takes rounds,
+/// because a token depends on those before it, through penalties and grammars.
+fn sample_and_verify(
+    logits: &Logits,
+    samplers: &mut SamplersBySequence,
+    mut round: Vec<SampleRequest<'_>>,
+    launch_next_step: &mut dyn FnMut(PendingTokens),
+) -> Vec<SamplingResult> {
     let mut all_results = Vec::new();
     while !round.is_empty() {
-        let results = sample_round(logits, samplers, &round);
+        let results = sample_round(logits, samplers, &round, launch_next_step);
         for (request, result) in std::mem::take(&mut round).into_iter().zip(results) {
             if let (Ok(sampled), [draft_token, rest @ ..]) = (&result, request.draft_tokens)
                 && sampled.token == *draft_token
@@ -204,6 +267,7 @@ fn sample_round(
     logits: &Logits,
     samplers: &mut SamplersBySequence,
     round: &[SampleRequest<'_>],
+    launch_next_step: &mut dyn FnMut(PendingTokens),
 ) -> Vec<Result<sampler::SampledToken, SamplingFailure>> {
     let take_sampler = |request: &SampleRequest<'_>| {
         (
@@ -215,7 +279,7 @@ fn sample_round(
     };
     let mut sampler_rows: Vec<_> = round.iter().map(take_sampler).collect();
     let sampled = if logits.is_on_gpu() {
-        sampler::sample_on_gpu(logits, &mut sampler_rows)
+        sampler::sample_on_gpu(logits, &mut sampler_rows, launch_next_step)
     } else {
         sample_on_host(logits, &mut sampler_rows)
     };

@@ -5,15 +5,23 @@ use std::collections::BTreeMap;
 
 use izar_common::chat::TokenId;
 use izar_kernels::cpu::pool;
+use izar_kernels::cuda::PendingTokens;
 use izar_kernels::{GpuSamplingParams, LogitEdit, Logits};
 
 use super::{SampledToken, Sampler, apply_token_mask, cpu_sampler, token_logprobs, uniform_random};
 
 /// Like [`Sampler::sample`], for several samplers, each with its row. The host's part runs in the thread pool.
+///
+/// If no sampler will look at the logits again, `launch_next_step` gets their tokens before the GPU has them.
 pub fn sample_on_gpu(
     logits: &Logits,
     sampler_rows: &mut [(Sampler, usize)],
+    launch_next_step: impl FnOnce(PendingTokens),
 ) -> Vec<Option<SampledToken>> {
+    let keeps_logits = sampler_rows
+        .iter()
+        .any(|(sampler, _)| sampler.may_read_logits());
+    let count = sampler_rows.len();
     let vocab_size = logits.vocab_size();
     let mut sampled = vec![None; sampler_rows.len()];
     let mut prepared: Vec<_> = sampler_rows
@@ -35,13 +43,17 @@ pub fn sample_on_gpu(
     let tokens = if all_params.is_empty() {
         Vec::new()
     } else {
-        logits.sample_on_gpu(&all_params)
+        logits.sample_on_gpu(&all_params, |tokens| {
+            if !keeps_logits && all_params.len() == count {
+                launch_next_step(tokens);
+            }
+        })
     };
 
     let mut rows = Vec::new();
     let mut needing_logits = Vec::new();
     for (((sampler, row), result), token) in awaiting_tokens.into_iter().zip(tokens) {
-        if token.is_none() || sampler.top_logprobs.is_some() {
+        if (token.is_none() && sampler.may_read_logits()) || sampler.top_logprobs.is_some() {
             rows.push(*row);
             needing_logits.push((sampler, token, result));
         } else {
@@ -57,6 +69,11 @@ pub fn sample_on_gpu(
 }
 
 impl Sampler {
+    /// Log-probabilities need the logits. With banned tokens, so does the reason for a failure.
+    fn may_read_logits(&self) -> bool {
+        self.top_logprobs.is_some() || self.banned_tokens.is_some()
+    }
+
     /// Prepares the parameters for the next token, from this row of logits. Returns `None` like [`Sampler::sample`].
     fn gpu_params(&mut self, row: usize, vocab_size: usize) -> Option<GpuSamplingParams> {
         let grammar_mask = self.wait_for_grammar_mask()?;
@@ -249,7 +266,7 @@ mod tests {
             };
             let mut sampler_rows: Vec<_> = (0..ROWS).map(|row| (sampler(row), row)).collect();
             let before = gpu_counters::total();
-            let sampled = sample_on_gpu(&logits, &mut sampler_rows);
+            let sampled = sample_on_gpu(&logits, &mut sampler_rows, drop);
             let returned = (gpu_counters::total() - before).returned_bytes as usize;
             assert_eq!(returned, 4 * (ROWS + wanting.len() * VOCABULARY));
 

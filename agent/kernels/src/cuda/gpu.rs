@@ -206,11 +206,18 @@ impl Gpu {
 
     /// Waits for a buffer and returns it. Panics if the GPU has failed.
     pub(super) fn read(&self, buffer: &GpuBuffer) -> Vec<u32> {
+        self.start_read(buffer)()
+    }
+
+    /// Queues the copy of [`Gpu::read`], and returns the function that waits for it.
+    pub(super) fn start_read(&self, buffer: &GpuBuffer) -> impl FnOnce() -> Vec<u32> {
         gpu_counters::record_sync(buffer.bytes);
-        let bytes = self.client.read_one(buffer.handle.clone());
-        let bytes = bytes.expect("the card works");
-        let words = bytes[..buffer.bytes].as_chunks().0.iter();
-        words.map(|word| u32::from_ne_bytes(*word)).collect()
+        let copy = self.client.read_async(vec![buffer.handle.clone()]);
+        move || {
+            let copies = cubecl::future::block_on(copy).expect("the card works");
+            let words = copies[0][..buffer.bytes].as_chunks().0.iter();
+            words.map(|word| u32::from_ne_bytes(*word)).collect()
+        }
     }
 
     /// Like [`Gpu::read`], for a part of a buffer.

@@ -4,6 +4,7 @@
 //! the row once for the largest logit, once for the weights, at most twice each for top-k and top-p, and a little more
 //! than once for the token. Sums of floats have a fixed order, so the token is the same in any batch.
 
+mod feed;
 #[cfg(all(test, feature = "wgpu-tests"))]
 mod tests;
 mod top_k_top_p;
@@ -12,6 +13,7 @@ use burn::tensor::Tensor;
 use cubecl::prelude::*;
 use izar_common::chat::TokenId;
 
+pub use self::feed::PendingTokens;
 use super::gpu::{Gpu, GpuBuffer, MIN_LOGIT, NO_INDEX, grid};
 use super::nvidia::{claim_registers, converge};
 use super::radix::warp_part_len;
@@ -32,6 +34,16 @@ impl Gpu {
         logits: Tensor<2>,
         all_params: &[GpuSamplingParams],
     ) -> Vec<Option<TokenId>> {
+        self.sample_and_continue(logits, all_params, |_| {})
+    }
+
+    /// Like [`Gpu::sample`]. It does not wait for what `meanwhile` launches.
+    pub fn sample_and_continue(
+        &self,
+        logits: Tensor<2>,
+        all_params: &[GpuSamplingParams],
+        meanwhile: impl FnOnce(PendingTokens),
+    ) -> Vec<Option<TokenId>> {
         let vocab_size = logits.dims()[1];
         let encoded_params = self.upload_words(encode_params(all_params, vocab_size));
         let work = self.empty(all_params.len() * vocab_size);
@@ -51,7 +63,9 @@ impl Gpu {
                 self.warp_size,
             );
         }
-        let tokens = self.read(&tokens).into_iter();
+        let wait_for_tokens = self.start_read(&tokens);
+        meanwhile(PendingTokens::new(tokens.clone()));
+        let tokens = wait_for_tokens().into_iter();
         tokens
             .map(|token| (token != NO_INDEX).then_some(token))
             .collect()

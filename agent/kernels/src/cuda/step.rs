@@ -17,11 +17,12 @@ use super::inputs::{GpuStepInputs, HostBlockTable, HostStepInputs};
 use super::kv_cache::BlockTable;
 use super::launch_errors;
 use super::nccl::NcclCommunicator;
+use super::sampler::PendingTokens;
 use crate::BLOCK_TOKENS;
 use crate::gpu_counters::{self, GpuCounters};
 
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
-pub const MAX_CUDA_GRAPH_ROWS: usize = 128;
+pub const MAX_CUDA_GRAPH_ROWS: usize = 256;
 
 /// CubeCL keeps some buffers of a step's first run for later ones. Only the second allocates all that the capture will
 /// need.
@@ -46,6 +47,8 @@ pub struct GpuStepRunner {
     max_context: usize,
     /// The graph of each bucket, by its rows. `None` without graphs, and after a fall-back.
     graphs: Option<HashMap<usize, CapturedGraph>>,
+    /// The tokens of the next step, if the host does not know them.
+    fed_tokens: Option<PendingTokens>,
 }
 
 struct CapturedGraph {
@@ -73,6 +76,7 @@ impl GpuStepRunner {
             communicator: communicator.cloned(),
             max_context,
             graphs: Some(HashMap::new()),
+            fed_tokens: None,
         }
     }
 
@@ -91,6 +95,11 @@ impl GpuStepRunner {
                 .is_some_and(|graphs| !graphs.contains_key(&rows))
     }
 
+    /// Makes the next [`GpuStepRunner::run`] take these tokens in place of its own. It must not capture a graph.
+    pub fn feed_tokens(&mut self, tokens: PendingTokens) {
+        self.fed_tokens = Some(tokens);
+    }
+
     /// Like [`GpuStepRunner::run_with_inputs`], for a model whose inputs are those of a [`GpuAttentionMetadata`].
     pub fn run(
         &mut self,
@@ -107,7 +116,10 @@ impl GpuStepRunner {
         }
         let angles = step.cos.iter().zip(&step.sin);
         let inputs = HostStepInputs {
-            tokens: tokens.to_vec(),
+            tokens: self
+                .fed_tokens
+                .as_ref()
+                .map_or_else(|| tokens.to_vec(), PendingTokens::placeholders),
             row_floats: vec![angles.flat_map(|(cos, sin)| [*cos, *sin]).collect()],
             block_tables: vec![table],
             positions: step.spans.iter().map(|span| span.positions().end).sum(),
@@ -155,8 +167,13 @@ impl GpuStepRunner {
             } else {
                 None
             };
-            replayed.or_else(|| compute(&inputs.upload(&self.gpu)))
+            replayed.or_else(|| {
+                let gpu_inputs = inputs.upload(&self.gpu);
+                self.fill_in_tokens(&gpu_inputs);
+                compute(&gpu_inputs)
+            })
         });
+        self.fed_tokens = None;
         gpu_counters::update(|total| {
             total.read_bytes += (*total - before).position_bytes * inputs.positions as u64;
         });
@@ -270,9 +287,16 @@ impl GpuStepRunner {
     /// The graph of a split model contains all-reduces, so the ranks pass a barrier before and after its launch.
     fn launch(&self, captured: &CapturedGraph, inputs: &HostStepInputs) -> Result<(), String> {
         self.run_in_lockstep(|| inputs.refill(&self.gpu, &captured.inputs))?;
+        self.fill_in_tokens(&captured.inputs);
         // SAFETY: the model keeps its weights and its KV cache, `captured` keeps the inputs, and the graph guards the
         // memory in between. All work is ordered on one stream.
         self.run_in_lockstep(|| unsafe { captured.graph.replay() }.expect("the card works"))
+    }
+
+    fn fill_in_tokens(&self, gpu_inputs: &GpuStepInputs) {
+        if let Some(tokens) = &self.fed_tokens {
+            tokens.fill_in(&self.gpu, &gpu_inputs.tokens);
+        }
     }
 
     /// Runs `work` and waits for the other ranks. Fails if any of them has panicked in it.

@@ -130,7 +130,7 @@ fn whole_and_decoded(folder: &Path, golden: &Golden, engine: &EngineOptions) -> 
         );
         let before = gpu_counters::total();
         let logits = model.forward(&batch);
-        logits.sample_on_gpu(&[GpuSamplingParams::default()]);
+        logits.sample_on_gpu(&[GpuSamplingParams::default()], drop);
         let counts = gpu_counters::total() - before;
         let name = format!("{} at {position} on {}", folder.display(), engine.split);
         assert_eq!((counts.launches, counts.syncs), (2, 1), "{name}");

@@ -313,7 +313,7 @@ KERNEL(const u8* x,              // [rows / repeats, x_stride]
 
     // The sum of the earlier splits. If registers are short, an opaque index puts it into local memory.
     constexpr bool FITS_REGISTERS = 4 * M_TILES * N_TILES <= (IS_SCALED ? 32 : WGMMA ? 96 : 64);
-    float4 running_sums[M_TILES][N_TILES];
+    float4 running_sums[M_TILES * N_TILES];
     Accumulators sums;
 #pragma unroll 1
     for (u32 split = first_split;; ++split) {
@@ -333,10 +333,10 @@ KERNEL(const u8* x,              // [rows / repeats, x_stride]
         wgmma_wait<0>();
         EACH(m, M_TILES) pin(sums[m]);
 #endif
-        float4(*const running)[N_TILES] = running_sums + (FITS_REGISTERS ? 0 : opaque(0));
-        if (split > first_split) EACH(m, M_TILES) EACH(n, N_TILES) add(sums[m][n], running[m][n]);
+        float4* running = running_sums + (FITS_REGISTERS ? 0 : opaque(0));
+        if (split > first_split) EACH(m, M_TILES) EACH(n, N_TILES) add(sums[m][n], running[m * N_TILES + n]);
         if (stage == end) break;
-        EACH(m, M_TILES) EACH(n, N_TILES) running[m][n] = as_vector(sums[m][n]);
+        EACH(m, M_TILES) EACH(n, N_TILES) running[m * N_TILES + n] = as_vector(sums[m][n]);
     }
 
     const Epilogue epilogue(column, bias, args);
