@@ -318,7 +318,7 @@ suite_gpu() {
     case $1 in
         clippy) cargo clippy --locked --package=izar-{kernels,models,engine,agent} --all-targets --features wgpu-tests -- -D warnings ;;
         # These compare figures with limits, and print no number of tests.
-        counts | full-size | registers) tests/gpu/run "${1//-/_}" ;;
+        draws | full-size | registers) tests/gpu/run "${1//-/_}" ;;
         *) counted tests/gpu/run "${1//-/_}" ;;
     esac || missed
 }

@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[1]
 ENTRIES = read_entries(ROOT / INPUTS)
 PIECES = {name for name in ENTRIES if not name.startswith("@")}
 # The tests of kernels that start no cluster.
-PARTS = "clippy counts cuda full-size kernels machine-code pairs refusals registers simulator sparse"
+PARTS = "clippy cuda draws full-size kernels pairs refusals registers simulator sparse"
 KERNELS = {"memory", *(f"gpu/{part}" for part in PARTS.split())}
 
 
@@ -45,7 +45,7 @@ class Changes(unittest.TestCase):
         self.assertNotIn("playbooks", outdated_by("agent"))
 
     def test_the_lock_file_outdates_every_piece_that_builds_izar(self) -> None:
-        self.assertEqual(PIECES - outdated_by("Cargo.lock"), {"gpu/simulator", "gpu/machine-code"})
+        self.assertEqual(PIECES - outdated_by("Cargo.lock"), {"gpu/simulator"})
 
     def test_a_page_outdates_only_the_pieces_that_read_it(self) -> None:
         read_the_whole_manual = {"operators", "playbooks"}

@@ -13,24 +13,26 @@ WORK = ROOT / "target/gpu"
 GOLDEN = ROOT / "tests/golden"
 PROGRAMS = pathlib.Path(os.environ.get("IZAR_PROGRAMS", ROOT / "target/debug"))
 NVIDIA = WORK / "cuda-12.9/nvidia"
-# The numbers in a line of the simulator's `counts`.
-COLUMNS = ("tensor", "scalar", "sectors", "passes", "conflicts", "useful", "moved", "needed", "blocks")
-# The processors of an A100, and the least `balance` of a large grid.
-PROCESSORS = 108
-BALANCED = 0.85
-
-
-def balance(blocks: int) -> float:
-    """The share of the processors' turns that these blocks fill."""
-    return blocks / (PROCESSORS * -(-blocks // PROCESSORS))
+# The name and architecture of the cards that `simulate --gpu` has chosen.
+GPU = os.environ.get("FAKE_GPU", "A100:80")
+KERNEL_SOURCES = ROOT / "agent/kernels/src/cuda/tensor_cores/source"
 
 
 def llama_7b(layers, dtype):
     """Returns the folder of a model in the shape of Llama 2 7B, with random weights in F16 or BF16."""
-    folder = WORK / f"7b-{layers}-{dtype}"
+    return random_llama(WORK / f"7b-{layers}-{dtype}", layers, dtype, hidden=4096, inner=11008, vocabulary=32000)
+
+
+def small_llama(layers):
+    """Unlike the golden models, it has heads of the usual width, and enough inputs for K splits."""
+    return random_llama(WORK / f"small-{layers}", layers, "BF16", hidden=128, inner=1024, vocabulary=128)
+
+
+def random_llama(folder, layers, dtype, hidden, inner, vocabulary):
+    """Writes a model with heads of 128, unless it exists. Returns its folder."""
     if (folder / "config.json").exists():
         return folder
-    hidden, inner, vocabulary = 4096, 11008, 32000
+    heads = hidden // 128
     shapes = {"model.embed_tokens": (vocabulary, hidden), "model.norm": (hidden,), "lm_head": (vocabulary, hidden)}
     for layer in range(layers):
         own = {f"self_attn.{name}_proj": (hidden, hidden) for name in "qkvo"}
@@ -50,7 +52,7 @@ def llama_7b(layers, dtype):
             file.write((values.astype("<f2") if dtype == "F16" else (values.view("<u4") >> 16).astype("<u2")).tobytes())
     config = {
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": hidden, "intermediate_size": inner,
-        "num_hidden_layers": layers, "num_attention_heads": 32, "num_key_value_heads": 32, "vocab_size": vocabulary,
+        "num_hidden_layers": layers, "num_attention_heads": heads, "num_key_value_heads": heads, "vocab_size": vocabulary,
         "max_position_embeddings": 8192, "rms_norm_eps": 1e-5, "rope_theta": 10000.0, "hidden_act": "silu",
         "tie_word_embeddings": False, "eos_token_id": 2, "torch_dtype": "float16" if dtype == "F16" else "bfloat16",
     }
@@ -74,7 +76,7 @@ class Refused(Exception):
 class Simulated:
     """A server with simulated cards of its own. The tests run under `simulate`, which installs the rest."""
 
-    def __init__(self, folder, cards="A100:80:81920", version=12090, nccl=True, **more):
+    def __init__(self, folder, cards=f"{GPU}:81920", version=12090, nccl=True, **more):
         self.folder = pathlib.Path(folder)
         (self.folder / "libcuda.so").symlink_to(WORK / "lib/libcuda.so")
         if nccl:

@@ -22,7 +22,7 @@ def write(folder: Path, config: Config) -> None:
     (folder / "config.json").write_text(json.dumps(config))
     header: dict[str, Any] = {}
     end = 0
-    shapes = dict(map(json.loads, subprocess.check_output([PROGRAMS / "examples/counts", folder]).splitlines()))
+    shapes = dict(map(json.loads, subprocess.check_output([PROGRAMS / "examples/list_tensors", folder]).splitlines()))
     if "engram_layer_ids" in config:
         write_tokenizer(folder, config["engram_compressed_vocab_size"])
         for layer, rows in zip(config["engram_layer_ids"], config["engram_num_embeddings"], strict=True):

@@ -1,6 +1,6 @@
 """Counts how often a draw, or the indexer's choice, reads its row on a simulated A100. Fails beyond eight times.
 
-    tests/gpu/run counts
+    tests/gpu/run draws
     tests/gpu/simulate target/python/bin/python tests/gpu/draws.py
 
 Every sector that the kernel loads counts, whether a cache has it or not, and also those of masks and penalties.

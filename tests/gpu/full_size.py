@@ -1,4 +1,4 @@
-"""Runs DeepSeek's models at their published sizes on simulated A100-80GB cards, without their arithmetic.
+"""Runs DeepSeek's models at their published sizes on simulated cards with 80 GiB, without their arithmetic.
 
     tests/gpu/run full_size
     tests/gpu/simulate target/python/bin/python tests/gpu/full_size.py [--against PROGRAM] [DEPLOYMENT...]
@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 import checkpoints
-from cards import PROGRAMS, WORK
+from cards import GPU, PROGRAMS, WORK
 
 GIB = 1 << 30
 CARD_MIB = 81920
@@ -167,7 +167,7 @@ DEPLOYMENTS = {
 def run(deployment: Deployment, model: Path, program: Path, *more: str) -> list[Line]:
     """Returns the totals after each piece of work."""
     with tempfile.TemporaryDirectory() as report:
-        variables = {"FAKE_DRY": "1", "FAKE_FOLDER": report, "FAKE_CARDS": f"A100:80:{CARD_MIB}," * deployment.cards}
+        variables = {"FAKE_DRY": "1", "FAKE_FOLDER": report, "FAKE_CARDS": f"{GPU}:{CARD_MIB}," * deployment.cards}
         # Blank weights are then never touched.
         variables["MALLOC_MMAP_THRESHOLD_"] = str(256 << 10)
         if deployment.has_costly_graphs:

@@ -1,10 +1,11 @@
-"""Compiles the kernels for A100 and H100, and prints the registers, spills and shared memory of each.
+"""Compiles the kernels for A100 and H200, and prints the registers, spills and shared memory of each.
 
     tests/gpu/run registers
 
 The engine runs every family and format on a simulated card, so these are the very kernels that it would launch, Burn's
-among them. Kernels that differ only in their sizes share a line, with the largest figures. Fails if one spills, or has
-too many registers for its threads.
+among them. The probe adds the tiles of large batches.
+Kernels that differ only in their sizes share a line, with the largest figures. Fails if one spills, or has too many
+registers for its threads.
 """
 
 import collections
@@ -14,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 
-from cards import GOLDEN, NVIDIA, Simulated, llama_7b
+from cards import GOLDEN, NVIDIA, PROGRAMS, Simulated, llama_7b
 
 REGISTERS_PER_BLOCK = 65536
 SMALL = "--prompt 27 --tokens 2 --batch 1 --max-context 32"
@@ -36,6 +37,8 @@ def figures(arch):
         server = Simulated(folder, f"card:{arch}:81920")
         for model, options in runs():
             server.bench(model, options)
+        probe = [PROGRAMS / "izar-agent", "probe", "--kernels", "--device", "cuda:0"]
+        subprocess.run(probe, env=server.environment, check=True, stdout=subprocess.DEVNULL)
         launches = {words[1]: words[2:] for words in server.calls() if words[0] == "launch"}
         texts = {(server.folder / f"{module}.ptx").read_text(): launch for module, launch in launches.items()}
         for text, (threads, shared) in texts.items():

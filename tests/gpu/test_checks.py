@@ -1,5 +1,6 @@
 """A worker checks its card: it falls back or refuses when kernels are wrong, and names whatever hangs or is missing."""
 
+import hashlib
 import os
 import pathlib
 import re
@@ -9,16 +10,16 @@ import time
 import unittest
 
 import openai
-from cards import GOLDEN, PROGRAMS, ROOT, Simulated
+from cards import GOLDEN, GPU, KERNEL_SOURCES, PROGRAMS, ROOT, Simulated, small_llama
 from cluster import dev, until
 
-TWO_CARDS = "A100:80:8192,A100:80:8192"
+TWO_CARDS = f"{GPU}:8192," * 2
 SMALL = ("--quant", "f16", "--max-batch", "1", "--max-context", "32")
 
 
-def probe(*options, simulate=(), program=PROGRAMS / "izar-agent", **variables):
+def probe(*options, simulate=(), **variables):
     """Returns the exit code, and all that `izar-agent probe --kernels` has said."""
-    line = [ROOT / "tests/gpu/simulate", *simulate, program, "probe", "--kernels", "--device", "cuda:0"]
+    line = [ROOT / "tests/gpu/simulate", *simulate, PROGRAMS / "izar-agent", "probe", "--kernels", "--device", "cuda:0"]
     done = subprocess.run(
         [*line, *options], env=os.environ | variables, capture_output=True, text=True, timeout=3600, check=False
     )
@@ -139,12 +140,23 @@ class Workers(Case):
 
 
 class Probes(Case):
-    def test_a_sound_card_passes_with_timings(self):
-        said = self.passes("--cache-type", "bf16")
+    def check_sound_card(self, card):
+        """Returns the PTX of all kernels."""
+        said = self.passes("--cache-type", "bf16", simulate=("--report", self.folder), FAKE_CARDS=card)
         print(f"\n{said}")
-        self.assertRegex(said, "A100.*driver for CUDA 12.9, NVRTC 12.9, NCCL 2")
-        for what in ("products in bf16", "products in FP4", "a graph", "latent attention", "the experts", "sampling"):
+        self.assertRegex(said, f"{card.split(':')[0]}.*driver for CUDA 12.9, NVRTC 12.9, NCCL 2")
+        products = (f"products in {encoding}" for encoding in ("bf16", "FP4", "AWQ"))
+        for what in (*products, "a graph", "latent attention", "the experts", "sampling"):
             self.assertRegex(said, rf"\d s  cuda:0: checking {what}")
+        return [file.read_text() for file in self.folder.glob("*.ptx")]
+
+    def test_a_sound_a100_passes_with_timings(self):
+        self.assertFalse(any("wgmma.mma_async" in module for module in self.check_sound_card("A100:80:81920")))
+
+    def test_a_sound_h200_passes_with_wgmma(self):
+        modules = [module for module in self.check_sound_card("H200:90:81920") if "wgmma.mma_async" in module]
+        names = {re.search(r"\.entry (\w+)_", module)[1] for module in modules}
+        self.assertEqual(names, {"matmul", "flash_attend"})
 
     def test_each_kernel_of_a_model_is_covered_by_a_check(self):
         for family in ("qwen3", "qwen3.5", "deepseek-v3.2", "deepseek-v4", "deepseek-v4.1"):
@@ -156,35 +168,53 @@ class Probes(Case):
                 with self.subTest(family=family, kernel=kernel):
                     self.fails("(the|its) check|NCCL failed", *options, FAKE_CORRUPT=kernel, FAKE_CARDS=TWO_CARDS)
 
-    def falls_back_with_fault(self, right, wrong, message, *options):
-        """Replaces a piece of a kernel's source in a copy of the agent, which compiles it at its start."""
-        content, program = (PROGRAMS / "izar-agent").read_bytes(), self.folder / "izar-agent"
-        self.assertTrue(right.encode() in content and len(wrong) <= len(right), right)
-        program.write_bytes(content.replace(right.encode(), wrong.ljust(len(right)).encode()))
-        program.chmod(0o700)
-        cache = self.enterContext(tempfile.TemporaryDirectory())
-        message = f"portable kernels replace the tensor cores, because {message}"
-        self.fails(message, *options, program=program, XDG_CACHE_HOME=cache)
+    def kernel_folder(self, files):
+        """Returns a folder for IZAR_KERNELS with these names and contents."""
+        folder = pathlib.Path(tempfile.mkdtemp(dir=self.folder))
+        for name, content in files.items():
+            (folder / name).write_bytes(content)
+        return str(folder)
+
+    def falls_back_with_fault(self, file, right, wrong, message, *options):
+        """Replaces a piece of a kernel's source."""
+        source = (KERNEL_SOURCES / file).read_text()
+        self.assertEqual(source.count(right), 1, f"{file} must have `{right}` once")
+        kernels = self.kernel_folder({file: source.replace(right, wrong).encode()})
+        self.fails(f"portable kernels replace the tensor cores, because {message}", *options, IZAR_KERNELS=kernels)
 
     def test_a_fault_of_attention_that_only_long_prompts_meet_causes_a_fall_back(self):
         faults = {
             "a split's second chunk is skipped": ("(SPLITS - 1) * CHUNK", "(SPLITS + 9) * CHUNK"),
             "earlier sums are not scaled": ("sums[v][2 * r + c] *= factor", "sums[v][2 * r + c] *= 1"),
-            "late stages are not masked": ("key + KEYS > min(count[0], count[1])", "key < 4000"),
+            "late stages are not masked": ("key + STAGE_KEYS > min(key_count[0], key_count[1])", "key < 4000"),
         }
         for fault, (right, wrong) in faults.items():
             with self.subTest(fault):
-                self.falls_back_with_fault(right, wrong, "attention with .* in a long row", *small())
+                message = "the kernel flash_attend, .* in a long row"
+                self.falls_back_with_fault("attention.cu", right, wrong, message, *small())
 
     def test_a_fault_in_either_way_to_add_a_products_splits_causes_a_fall_back(self):
         faults = {
-            "the running sums of long prompts": ("if (split > first_split)", "if (split > 1)"),
-            "the second kernel of short batches": ("split = 0; split < s.splits", "split = 1; split < s.splits"),
+            "the running sums of long prompts": ("if (split > first_split)", "if (split > 1)", r"output \d+ of row"),
+            "the last block of short batches": ("first = 0; first < splits", "first = 1; first < splits", "K splits"),
         }
-        for fault, (right, wrong) in faults.items():
+        for fault, (right, wrong, reason) in faults.items():
             with self.subTest(fault):
-                # The small models have too few inputs for splits, unlike the probe's own matrices.
-                self.falls_back_with_fault(right, wrong, "a product of 8 rows with 512 x 1024")
+                message = f"the kernel matmul, with 8 rows and .*128 x 1024.*{reason}"
+                self.falls_back_with_fault("matmul.cu", right, wrong, message, "--model", small_llama(2), *SMALL)
+
+    def test_a_bad_folder_of_kernels_is_refused_with_its_fault(self):
+        tiles = (KERNEL_SOURCES / "tiles.toml").read_bytes()
+        for files, message in (
+            ({"notes.txt": b""}, "read the kernels in .*: it has neither a .cu file nor tiles.toml"),
+            ({"product.cu": b""}, "read the kernels in .*: no kernel uses a file named product.cu"),
+            ({"matmul.cu": b"\xff"}, "read the kernels in .*: matmul.cu: .*UTF-8"),
+            ({"tiles.toml": tiles.replace(b"warps", b"wraps", 1)}, "(?s)read tiles.toml: .*unknown field `wraps`"),
+            ({"matmul.cu": b"\n#error planted"}, r"the kernel matmul cannot be used: matmul.cu\(2\).*planted"),
+        ):
+            with self.subTest(message):
+                self.assertNotIn("panicked", self.fails(message, *small(), IZAR_KERNELS=self.kernel_folder(files)))
+        self.fails("read the kernels in .*missing: No such file", IZAR_KERNELS=str(self.folder / "missing"))
 
     def test_no_two_variants_of_a_kernel_have_the_same_key_in_the_cache(self):
         for family, kernels in (("qwen2", "auto"), ("deepseek-v4", "auto"), ("deepseek-v3.2", "reference")):
@@ -208,7 +238,7 @@ class Probes(Case):
 
     def test_the_trial_of_a_graph_measures_its_memory_and_notices_wrong_sums(self):
         options = (*small(), "--split", "2")
-        costly = {"FAKE_CARDS": "A100:80:3900,A100:80:3900", "NCCL_CUMEM_ENABLE": "1"}
+        costly = {"FAKE_CARDS": f"{GPU}:3900," * 2, "NCCL_CUMEM_ENABLE": "1"}
         self.fails(r"\d+ MiB are missing", *options, **costly)
         self.passes(*options, **costly | {"NCCL_CUMEM_ENABLE": "0"})
         said = self.fails("plain launches replace graphs", *options, FAKE_CARDS=TWO_CARDS, FAKE_CORRUPT="graphs")
@@ -221,13 +251,19 @@ class Probes(Case):
     def test_a_card_that_is_too_old_is_named(self):
         self.fails("K80 has compute capability 3.7, .* at least 6.0", FAKE_CARDS="K80:37:8192")
 
+    def test_a_card_that_nvrtc_does_not_know_is_named_with_the_remedy(self):
+        blackwell = {"simulate": ("--nvrtc", "12.2"), "FAKE_CARDS": "RTX-5090:120:32768"}
+        unknown = "RTX-5090 has compute capability 12.0, which NVRTC 12.2 does not know"
+        self.fails(f"{unknown}: install NVRTC 12.8, the newest that the driver", **blackwell, FAKE_VERSION="12080")
+        self.fails(f"{unknown}: upgrade the driver, and install the NVRTC", **blackwell, FAKE_VERSION="12020")
+
     def test_driver_535_works_with_its_own_nvrtc(self):
         self.fails("supports CUDA 12.2, .* CUDA 12.9: upgrade the driver, or install NVRTC 12.2", FAKE_VERSION="12020")
         self.assertIn("NVRTC 12.2", self.passes(simulate=("--nvrtc", "12.2"), FAKE_VERSION="12020"))
 
     def test_kernels_are_kept_between_starts_and_damaged_ones_are_compiled_again(self):
         cache = {"XDG_CACHE_HOME": str(self.folder / "cache")}
-        # With these headers, no kernel compiles.
+        # With these headers, none of CubeCL's kernels compiles. Those in CUDA C++ include no header.
         for header in ("cuda_fp16.h", "crt/mma.h", "cuda/barrier"):
             (self.folder / "include" / header).parent.mkdir(parents=True, exist_ok=True)
             (self.folder / "include" / header).write_text("#error no compiler")
@@ -247,3 +283,15 @@ class Probes(Case):
         named = re.findall(r"kernel cache is damaged.*file=(\S+)", self.passes(*small(), **cache))
         self.assertCountEqual(named, map(str, (flipped, cut, zeroed)))
         self.assertNotIn("damaged", self.passes(*small(), **without_compiler))
+
+    def test_kernels_in_cuda_cpp_come_from_the_cache_too(self):
+        cache = {"XDG_CACHE_HOME": str(self.folder / "cache")}
+        self.passes(*small(), **cache)
+        # Marks a comment in each PTX. A file is named after its content.
+        for file in list(self.folder.glob("cache/izar/kernels/*/*")):
+            content = file.read_bytes().replace(b"// Generated", b"// FromCache")
+            file.unlink()
+            file.with_name(hashlib.sha256(content).hexdigest()).write_bytes(content)
+        self.passes(*small(), simulate=("--report", self.folder), **cache)
+        modules = [file.read_text() for file in self.folder.glob("*.ptx")]
+        self.assertEqual({"// FromCache" in module for module in modules if ".entry matmul" in module}, {True})

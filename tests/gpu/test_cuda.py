@@ -1,14 +1,17 @@
-"""The CUDA path on a simulated card: what the driver is asked to do, memory, several cards, and bad setups."""
+"""The CUDA path on a simulated card: what the driver is asked to do, memory, several cards, bad setups, and timings."""
 
 import json
+import pathlib
 import shutil
+import subprocess
 import tempfile
 import unittest
 
-from cards import GOLDEN, Refused, Simulated, llama_7b
+from cards import GOLDEN, GPU, KERNEL_SOURCES, PROGRAMS, Refused, Simulated, llama_7b, small_llama
 
 # With so short a context, there are few kernels to compile.
 SMALL = "--prompt 2 --tokens 4 --batch 1 --max-context 8"
+TWO_CARDS = f"{GPU}:8192," * 2
 FAULT = "ILLEGAL_ADDRESS|status 700"
 
 
@@ -36,9 +39,16 @@ class Cuda(unittest.TestCase):
         self.assertNotIn("refused", [words[0] for words in server.calls()])
         self.assertGreater(server.peak_bytes(), 4 << 30)
 
+    def test_a_dense_layer_decodes_with_at_most_seven_kernels(self):
+        for card in ("A100:80:8192", "H200:90:8192"):
+            with self.subTest(card):
+                reports = [self.server(card).bench(small_llama(layers), f"{SMALL} --quant native --ledger") for layers in (2, 3)]
+                fewer, more = (report["ledger"][0]["kernels"] for report in reports)
+                self.assertIn(more - fewer, range(1, 8))
+
     def test_each_card_of_a_split_model_decodes_with_one_graph_and_one_wait(self):
         for family in ("llama", "deepseek-v3.2", "deepseek-v4", "deepseek-v4.1"):
-            server = self.server("A100:80:8192,A100:80:8192")
+            server = self.server(TWO_CARDS)
             server.bench(GOLDEN / family, f"{SMALL} --split 2")
             first, second = ([words for words in server.calls(card) if words[0] == "sum"] for card in (0, 1))
             self.assertGreater([words[2] for words in second].count("bf16"), 20)
@@ -52,7 +62,7 @@ class Cuda(unittest.TestCase):
     def test_a_card_that_fails_ends_its_worker(self):
         failing = self.server(FAKE_FAULT="400")
         self.assertRegex(self.refusal(failing), FAULT)
-        second_failing = self.server("A100:80:8192,A100:80:8192", FAKE_FAULT="900")
+        second_failing = self.server(TWO_CARDS, FAKE_FAULT="900")
         self.assertRegex(self.refusal(second_failing, "--split 2"), FAULT)
 
     def test_a_kernel_that_fails_in_the_middle_of_a_prompt_is_noticed(self):
@@ -78,7 +88,7 @@ class Cuda(unittest.TestCase):
         self.assertRegex(self.refusal(self.server(), "--split 2"), "cuda:1: this server's last card is cuda:0")
         mixed = self.server("A100:80:8192,H100:90:8192")
         self.assertRegex(self.refusal(mixed, "--split 2"), "cuda:0 is A100.* cuda:1 is H100.*one type")
-        alone = self.server("A100:80:8192,A100:80:8192", nccl=False)
+        alone = self.server(TWO_CARDS, nccl=False)
         self.assertRegex(self.refusal(alone, "--split 2"), "libnccl.so cannot be loaded.*install NCCL")
 
     def test_weights_that_do_not_fit_are_refused_before_loading_with_a_format_that_would(self):
@@ -87,3 +97,40 @@ class Cuda(unittest.TestCase):
         self.assertRegex(said, r"\d+ MiB are missing: the weights need \d+ MiB.* would fit with --quant int8")
         self.assertLess(small.peak_bytes(), 100 << 20)
         small.bench(llama_7b(4, "F16"), f"{SMALL} --quant int8")
+
+
+class KernelBench(unittest.TestCase):
+    """`bench kernels`, in dry runs: the simulator would take hours for its shapes."""
+
+    def setUp(self):
+        self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.server = Simulated(self.folder, FAKE_DRY="1")
+
+    def variant(self, name, first_line):
+        (self.folder / name).mkdir()
+        (self.folder / name / "matmul.cu").write_text(f"{first_line}\n{(KERNEL_SOURCES / 'matmul.cu').read_text()}")
+        return self.folder / name
+
+    def bench(self, cases, *variants):
+        line = [PROGRAMS / "izar-agent", "bench", "kernels", "--peak-tflops", "312", "--cases", cases, *variants]
+        return subprocess.run(line, env=self.server.environment, capture_output=True, text=True, timeout=1800)
+
+    def test_each_chosen_case_has_a_time_and_a_share_of_the_peak_for_each_variant(self):
+        done = self.bench("bf16 rows=1 output,gqa rows=1x2048 keys=4096", self.variant("same", "// A comment."))
+        self.assertEqual(done.returncode, 0, done.stderr)
+        header, matmul, attention = done.stdout.splitlines()[-3:]
+        self.assertRegex(header, r"^ +built in +same$")
+        self.assertRegex(matmul, r"^bf16 rows=1 output( *\d+\.\d +\d+%m ){2}$")
+        self.assertRegex(attention, r"^gqa rows=1x2048 keys=4096( *\d+\.\d +\d+%t ){2}$")
+
+    def test_a_variant_that_does_not_compile_fails_the_command_but_the_others_are_timed(self):
+        done = self.bench("bf16 rows=1 output", self.variant("broken", "#error planted"), self.variant("same", ""))
+        self.assertEqual(done.returncode, 1, done.stderr)
+        self.assertRegex(done.stdout, r"bf16 rows=1 output.*%m +failed .*%m \n")
+        self.assertRegex(done.stderr, r"the kernel matmul cannot be used: matmul\.cu\(\d+\).*planted")
+
+    def test_an_unknown_case_and_a_missing_folder_are_refused(self):
+        for arguments, message in ((["nothing"], "no case has such a name"), (["gqa", self.folder / "missing"], "read the kernels in .*missing")):
+            done = self.bench(*arguments)
+            self.assertEqual(done.returncode, 1, done.stderr)
+            self.assertRegex(done.stderr, message)

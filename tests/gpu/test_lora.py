@@ -6,7 +6,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
-from cards import GOLDEN
+from cards import GOLDEN, GPU
 from cluster import dev, until
 from lora import scores, write_adapter
 
@@ -26,7 +26,7 @@ class Lora(unittest.TestCase):
         self.check("--quant f16", tolerance=0.1)
 
     def check(self, formats, tolerance):
-        cluster = self.enterContext(dev("--model", "echo", FAKE_CARDS="A100:80:8192," * 2, IZAR_ADAPTER_BYTES=BUDGET))
+        cluster = self.enterContext(dev("--model", "echo", FAKE_CARDS=f"{GPU}:8192," * 2, IZAR_ADAPTER_BYTES=BUDGET))
         cluster.wait_longer_for_replicas()
         api = cluster.client
         folders = [write_adapter(BASE, cluster.folder / str(seed), seed) for seed in range(3)]

@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import unittest
 
-from cards import GOLDEN, PROGRAMS, Simulated
+from cards import GOLDEN, GPU, PROGRAMS, Simulated
 from cluster import Cluster, dev, until
 
 # With so short a context, there are few kernels to compile.
@@ -27,7 +27,7 @@ class Placement(unittest.TestCase):
         sizes = "".join(f"gpu{card} total {CARD_MIB << 20}\n" for card in range(cards))
         self.scenario.write_text(f"gpus {cards}\n{sizes}")
         variables |= {
-            "FAKE_CARDS": f"A100:80:{CARD_MIB}," * cards,
+            "FAKE_CARDS": f"{GPU}:{CARD_MIB}," * cards,
             "IZAR_FAKE_NVML": str(self.scenario),
             "LD_LIBRARY_PATH": f"{folder}:{os.environ['LD_LIBRARY_PATH']}",
         }
@@ -80,7 +80,7 @@ class Placement(unittest.TestCase):
 
     def test_native_weights_take_the_planned_memory(self) -> None:
         for name in ("llama", "deepseek-v3.2-fp8", "deepseek-v4-fp4"):
-            server = Simulated(self.enterContext(tempfile.TemporaryDirectory()), f"A100:80:{CARD_MIB}")
+            server = Simulated(self.enterContext(tempfile.TemporaryDirectory()), f"{GPU}:{CARD_MIB}")
             loaded = server.bench(GOLDEN / name, "--quant native --prompt 2 --tokens 2 --batch 1 --max-context 8")
             plan = subprocess.check_output(
                 [PROGRAMS / "izar", "models", "plan", GOLDEN / name, "--gpus", "4GB", "--json"]

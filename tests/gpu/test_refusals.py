@@ -5,9 +5,9 @@ import subprocess
 import tempfile
 import unittest
 
-from cards import GOLDEN, PROGRAMS, Simulated
+from cards import GOLDEN, GPU, PROGRAMS, Simulated
 
-CARD = "A100:80:8192,"
+CARD = f"{GPU}:8192,"
 
 
 def run(family, cards, **variables):
@@ -44,7 +44,10 @@ class Refusals(unittest.TestCase):
 
     def test_each_launch_of_a_step_with_a_shared_prefix(self):
         for family in os.environ.get("FAMILIES", "llama deepseek-v3").split():
-            self.assertIn("move_blocks", self.refuse_each(family, "launched"))
+            refused = self.refuse_each(family, "launched")
+            # CubeCL launches the first, and Izar itself the others.
+            for kernel in ("move_blocks", "cast_input", "matmul", "flash_plan", "flash_attend"):
+                self.assertIn(kernel, refused)
 
     def test_each_launch_of_such_a_step_in_a_graph(self):
         self.assertRegex(self.refuse_each("llama", "replayed"), "move_blocks.* graph")

@@ -10,10 +10,10 @@ import tempfile
 import threading
 import unittest
 import unittest.mock
-from ctypes import byref, c_char_p, c_size_t
+from ctypes import byref, c_char_p, c_size_t, c_uint
 
 import numpy
-from cards import COLUMNS, WORK
+from cards import WORK
 from numpy.testing import assert_array_equal
 
 HEAD = """
@@ -66,6 +66,29 @@ asm("mma.sync.aligned.m16n8k16.row.col.f32.KIND.KIND.f32 {%0,%1,%2,%3}, {%4,%5,%
 for (int i = 0; i < 4; i++) out[(T / 4 + i / 2 * 8) * 8 + T % 4 * 2 + i % 2] = d[i];"""
 )
 
+# A warpgroup multiplies 64 rows of `a` with 16 of `b`. A row of a tile has 128 bytes, in swizzled units of 16.
+WGMMA = """__shared__ __align__(1024) TYPE x[64 * 64], y[16 * 64];
+auto at = [](int row, int column) { return 64 * row + (column ^ row % 8 * 8); };
+for (int i = T; i < 1024; i += 128) x[at(i / 16, i % 16)] = a[i], y[at(i / 64, i % 64)] = b[i];
+__syncthreads();
+auto describe = [](void *tile) { return 1ull << 62 | 1024ull / 16 << 32 | SHARED(tile) / 16; };
+unsigned l[4];
+for (int i = 0; i < 4; i++) l[i] = *(unsigned *)&x[at(T / 32 * 16 + i % 2 * 8 + T % 32 / 4, i / 2 * 8 + T % 4 * 2)];
+float d[8] = {1, 1, 1, 1, 1, 1, 1, 1};
+asm volatile("wgmma.fence.sync.aligned;");
+asm volatile("wgmma.mma_async.sync.aligned.m64n16k16.f32.KIND.KIND {%0,%1,%2,%3,%4,%5,%6,%7}, OPERANDS;"
+    : "+f"(d[0]), "+f"(d[1]), "+f"(d[2]), "+f"(d[3]), "+f"(d[4]), "+f"(d[5]), "+f"(d[6]), "+f"(d[7])
+    : "l"(describe(x)), "l"(describe(y + START)), "r"(l[0]), "r"(l[1]), "r"(l[2]), "r"(l[3]) : "memory");
+asm volatile("wgmma.commit_group.sync.aligned; wgmma.wait_group.sync.aligned 0;" ::: "memory");
+for (int i = 0; i < 8; i++) out[(T / 32 * 16 + i / 2 % 2 * 8 + T % 32 / 4) * 16 + i / 4 * 8 + T % 4 * 2 + i % 2] = d[i];
+"""
+# Both factors in shared memory, and the product is added to the sums.
+BOTH_SHARED = "%8, %9, 1, 1, 1, 0, 0"
+
+WAIT_FOR_GRID = 'asm volatile("griddepcontrol.wait;" ::: "memory");'
+# The attribute of a programmatic dependent launch.
+STARTS_EARLY = 6
+
 TYPES = {"f16": "half", "bf16": "__nv_bfloat16"}
 
 # Small integers, whose products are exact in every format.
@@ -78,15 +101,18 @@ def filled(template, **values):
     return template
 
 
-def compiled(body):
-    """Returns the PTX of a kernel with the arguments `out`, `a` and `b`."""
+def compiled(body, target="compute_80"):
+    """Returns the PTX of a kernel with the arguments `out`, `a` and `b`, or its cubin for a target with `sm_`."""
     nvrtc, program, text = ctypes.CDLL("libnvrtc.so.12"), c_size_t(), ctypes.create_string_buffer(1 << 22)
     source = f'{HEAD} extern "C" __global__ void kernel(float *out, const float *a, const float *b) {{ {body} }}'
-    options = (c_char_p * 2)(b"-arch=compute_80", f"-I{os.environ['CUDA_PATH']}/include".encode())
+    options = (c_char_p * 2)(f"-arch={target}".encode(), f"-I{os.environ['CUDA_PATH']}/include".encode())
     nvrtc.nvrtcCreateProgram(byref(program), source.encode(), None, 0, None, None)
     if nvrtc.nvrtcCompileProgram(program, 2, options):
         nvrtc.nvrtcGetProgramLog(program, text)
         raise AssertionError(text.value.decode())
+    if target.startswith("sm_"):
+        nvrtc.nvrtcGetCUBIN(program, text)
+        return text.raw
     nvrtc.nvrtcGetPTX(program, text)
     return text.value
 
@@ -110,12 +136,26 @@ class NcclId(ctypes.Structure):
     _fields_ = (("words", c_size_t * 16),)
 
 
+class LaunchConfig(ctypes.Structure):
+    _fields_ = (
+        ("grid", c_uint * 3),
+        ("block", c_uint * 3),
+        ("shared_bytes", c_uint),
+        ("stream", c_size_t),
+        ("attributes", ctypes.POINTER(c_uint)),
+        ("attribute_count", c_uint),
+    )
+
+
 class Driver(unittest.TestCase):
     """Each test loads its own copy of the library, because a fault stays."""
 
+    CARD, TARGET = "A100:80:81920", "compute_80"
+
     def setUp(self):
         self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.enterContext(unittest.mock.patch.dict(os.environ, FAKE_FOLDER=str(self.folder)))
+        cards = f"{self.CARD},{self.CARD}"
+        self.enterContext(unittest.mock.patch.dict(os.environ, FAKE_FOLDER=str(self.folder), FAKE_CARDS=cards))
         self.library = ctypes.CDLL(shutil.copy(WORK / "lib/libcuda.so", self.folder))
         self.a, self.b, self.out = self.upload(A), self.upload(B), self.create("cuMemAlloc_v2", A.nbytes)
 
@@ -140,11 +180,29 @@ class Driver(unittest.TestCase):
         self.call("cuMemcpyDtoHAsync_v2", numbers.ctypes, address, numbers.nbytes, stream)
         return numbers
 
-    def launch(self, body, threads=32, blocks=1):
+    def arguments(self):
         pointers = [ctypes.pointer(c_size_t(address)) for address in (self.out, self.a, self.b)]
-        arguments = (ctypes.POINTER(c_size_t) * 3)(*pointers)
-        module = self.create("cuModuleLoadData", compiled(body))
-        self.call("cuLaunchKernel", module, blocks, 1, 1, threads, 1, 1, 0, 0, arguments)
+        return (ctypes.POINTER(c_size_t) * 3)(*pointers)
+
+    def launch(self, body, threads=32):
+        module = self.create("cuModuleLoadData", compiled(body, self.TARGET))
+        self.call("cuLaunchKernel", module, 1, 1, 1, threads, 1, 1, 0, 0, self.arguments())
+
+    def launch_ex(self, body, shared_bytes=0, attribute=None):
+        """Launches two blocks of one warp with `cuLaunchKernelEx`."""
+        config = LaunchConfig((1, 2, 1), (32, 1, 1), shared_bytes)
+        if attribute:
+            # Its id, padding, and a value of 64 bytes.
+            config.attributes, config.attribute_count = (c_uint * 18)(attribute, 0, 1), 1
+        module = self.create("cuModuleLoadData", compiled(body, self.TARGET))
+        self.call("cuLaunchKernelEx", byref(config), module, self.arguments(), 0)
+
+    def check_dynamic_shared_memory(self, most_bytes):
+        body = f"""extern __shared__ float s[]; float *end = s + {most_bytes // 4}; int first = 32 * blockIdx.y;
+            *(end - 1 - T) = a[first + T]; __syncthreads(); out[first + T] = *(end - 32 + T);"""
+        self.launch_ex(body, most_bytes)
+        assert_array_equal(self.read(self.out)[:64], [*A[31::-1], *A[63:31:-1]])
+        self.assertRaisesRegex(Fault, "Ex: 1$", self.launch_ex, body, most_bytes + 1)
 
     def compute(self, body, threads=32):
         self.launch(body, threads)
@@ -232,31 +290,62 @@ class Results(Driver):
             self.assertEqual(self.counters(), expected)
 
 
-class Traffic(Driver):
-    def setUp(self):
-        self.label = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "step"
-        self.enterContext(unittest.mock.patch.dict(os.environ, FAKE_COUNT=str(self.label)))
-        super().setUp()
-        self.a = self.create("cuMemAlloc_v2", 64 << 20)
+class Launches(Driver):
+    def test_a_block_gets_up_to_163_kib_of_shared_memory(self):
+        self.check_dynamic_shared_memory(163 << 10)
 
-    def count(self, step, body, blocks):
-        self.label.write_text(step)
-        self.launch(body, blocks=blocks)
-        self.read(self.out)
-        numbers = map(int, (self.folder / "counts").read_text().split()[-len(COLUMNS) :])
-        return dict(zip(COLUMNS, numbers, strict=True))
+    def test_an_a100_has_no_dependent_launches(self):
+        self.TARGET = "compute_90"
+        self.assertRaisesRegex(Fault, "Ex: 1$", self.launch_ex, WAIT_FOR_GRID, attribute=STARTS_EARLY)
 
-    def test_a_second_pass_is_free_only_within_40_mb(self):
-        # A block reads one number from each of 32 lines, which span 4,096 bytes.
-        for blocks, passes in ((9700, 1), (9800, 2)):
-            counts = self.count(str(blocks), f"out[T] = a[blockIdx.x % {blocks} * 1024 + 32 * T];", 2 * blocks)
-            self.assertEqual((counts["needed"], counts["moved"]), (32 * blocks, 32 * blocks * passes + 4))
-            self.assertEqual((counts["useful"], counts["sectors"]), (2 * blocks * 256, 2 * blocks * 36))
+    def test_a_cubin_is_refused_like_one_for_another_gpu(self):
+        # CUDA_ERROR_NO_BINARY_FOR_GPU, after which Izar loads the PTX.
+        self.assertRaisesRegex(Fault, "209", self.create, "cuModuleLoadData", compiled("out[T] = a[T];", "sm_80"))
+        assert_array_equal(self.compute("out[T] = a[T];")[:32], A[:32])
 
-    def test_a_traced_kernel_counts_all_of_its_blocks(self):
-        counts = self.count("step", "a += 512 * blockIdx.x;" + filled(MMA, TYPE="half", KIND="f16"), 100)
-        self.assertEqual((counts["tensor"], counts["blocks"]), (100 * 16 * 8 * 16, 100))
-        self.assertEqual((counts["needed"], counts["moved"]), (101 * 64, 101 * 64 + 16))
+
+class Hopper(Driver):
+    CARD, TARGET = "H200:90:81920", "compute_90a"
+
+    def test_a_block_gets_up_to_227_kib_of_shared_memory(self):
+        self.check_dynamic_shared_memory(227 << 10)
+
+    def test_dependent_launches_run_in_order(self):
+        self.launch_ex('asm volatile("griddepcontrol.launch_dependents;"); out[32 * blockIdx.y + T] = a[T];')
+        self.launch_ex(WAIT_FOR_GRID + "out[32 * blockIdx.y + T] *= b[T];", attribute=STARTS_EARLY)
+        assert_array_equal(self.read(self.out)[:64], numpy.tile((A * B)[:32], 2))
+
+    def test_a_dependent_launch_that_never_waits_and_an_unknown_attribute_are_refused(self):
+        self.assertRaisesRegex(Fault, "Ex: 1$", self.launch_ex, "out[T] = a[T];", attribute=STARTS_EARLY)
+        self.assertRaisesRegex(Fault, "Ex: 1$", self.launch_ex, WAIT_FOR_GRID, attribute=STARTS_EARLY + 1)
+
+    def test_wgmma_multiplies_tiles_and_fragments(self):
+        left, right = A.reshape(64, 16), B.reshape(16, 64)[:, 16:32]
+        for kind, operands, expected in (
+            ("f16", BOTH_SHARED, left @ right.T + 1),
+            ("bf16", "{%10,%11,%12,%13}, %9, 0, 1, 1, 0", left @ right.T),
+            ("bf16", "{%10,%11,%12,%13}, %9, 1, 1, 1, 1", left @ right + 1),
+        ):
+            with self.subTest(operands):
+                got = self.compute(filled(WGMMA, TYPE=TYPES[kind], KIND=kind, OPERANDS=operands, START=16), 128)
+                assert_array_equal(got.reshape(64, 16), expected)
+                self.assertEqual(self.counters()["tensor"], 64 * 16 * 16)
+
+    def with_descriptor(self, right, wrong):
+        return filled(WGMMA, TYPE="half", KIND="f16", OPERANDS=BOTH_SHARED, START=0).replace(right, wrong)
+
+    def test_a_descriptor_with_a_wrong_stride_gives_wrong_numbers(self):
+        expected = A.reshape(64, 16) @ B.reshape(16, 64)[:, :16].T + 1
+        got = self.compute(self.with_descriptor("1024ull", "512ull"), 128).reshape(64, 16)
+        # The stride leads from eight rows to the next eight.
+        assert_array_equal(got[:8, :8], expected[:8, :8])
+        self.assertGreater((got != expected).sum(), 900)
+
+    def test_a_descriptor_that_leaves_the_shared_memory_is_found(self):
+        self.assert_found("a tile lies beyond the shared memory", self.with_descriptor("1024ull", "2048ull"), 128)
+
+    def test_a_descriptor_with_another_swizzle_is_found(self):
+        self.assert_found("only the swizzle of 128 bytes", self.with_descriptor("1ull << 62", "2ull << 62"), 128)
 
 
 class PlantedFaults(Driver):
@@ -367,7 +456,7 @@ class Sums(Driver):
     def test_only_an_exempt_thread_may_wait_while_another_card_records(self):
         self.call("cuStreamBeginCapture_v2", self.ranks[1][2])
         self.assertRaisesRegex(Fault, "900", self.call, "cuStreamSynchronize", 0)
-        self.call("cuThreadExchangeStreamCaptureMode", byref(ctypes.c_uint(1)))
+        self.call("cuThreadExchangeStreamCaptureMode", byref(c_uint(1)))
         self.call("cuStreamSynchronize", 0)
 
     def test_loading_a_kernel_while_another_card_waits_in_a_sum_is_a_deadlock(self):

@@ -3,6 +3,7 @@
 import unittest
 
 import numpy as np
+from cards import GPU
 from cluster import dev
 from trained import Checkpoint, as_deepseek, published
 
@@ -16,7 +17,7 @@ LARGEST_ERROR = 0.2
 
 class TrainedDeepSeek(unittest.TestCase):
     def test_two_cards_score_and_answer_as_the_cpu_does(self):
-        with dev("--model", "smollm2-135m", FAKE_CARDS="A100:80:8192," * 2) as cluster:
+        with dev("--model", "smollm2-135m", FAKE_CARDS=f"{GPU}:8192," * 2) as cluster:
             folder = as_deepseek(Checkpoint.read(published())).write(cluster.folder / "v3")
             cluster.izar("models", "import", folder, "--name", "v3")
             answers = []

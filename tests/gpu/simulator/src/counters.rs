@@ -1,6 +1,5 @@
 //! What a launch costs on a card, counted for each instruction of each warp.
 
-use crate::cache::Cache;
 use crate::warp::{LANES, Lanes, Mask, has, lanes};
 
 /// Global memory moves in sectors of this many bytes.
@@ -18,11 +17,6 @@ pub struct Counters {
     sectors: u64,
     /// Those of them that are loaded.
     pub loaded: u64,
-    /// The bytes of them that are used. Only counted with a cache.
-    pub useful: u64,
-    /// Stores to global memory, and the blocks that make any.
-    pub stores: u64,
-    pub blocks: u64,
     /// Passes over shared memory without conflicts, and those that conflicts add.
     shared: u64,
     conflicts: u64,
@@ -30,14 +24,7 @@ pub struct Counters {
 
 impl Counters {
     /// Accesses are aligned and have at most 16 bytes, so each lies in one sector.
-    pub fn global(
-        &mut self,
-        addresses: &Lanes<u64>,
-        active: Mask,
-        bytes: usize,
-        is_store: bool,
-        cache: Option<&mut Cache>,
-    ) {
+    pub fn global(&mut self, addresses: &Lanes<u64>, active: Mask, is_store: bool) {
         let mut all = *addresses;
         let mut count = LANES;
         if active != Mask::MAX {
@@ -50,34 +37,9 @@ impl Counters {
         if !used.is_sorted() {
             used.sort_unstable();
         }
-        let distinct = |unit| {
-            1 + used
-                .windows(2)
-                .filter(|pair| pair[0] ^ pair[1] >= unit)
-                .count() as u64
-        };
-        let sectors = distinct(SECTOR);
+        let sectors = used.chunk_by(|a, b| a ^ b < SECTOR).count() as u64;
         self.sectors += sectors;
         self.loaded += if is_store { 0 } else { sectors };
-        self.stores += u64::from(is_store);
-        if let Some(cache) = cache {
-            self.useful += distinct(1) * bytes as u64;
-            used.chunk_by(|a, b| a ^ b < SECTOR)
-                .for_each(|same| cache.touch(same[0] / SECTOR, is_store));
-        }
-    }
-
-    /// Takes what a trace lacks from some blocks that ran in full, in proportion to their sectors.
-    pub fn completed(self, sample: Self) -> Self {
-        let scaled =
-            |count: u64| (count as f64 * self.sectors as f64 / sample.sectors as f64) as u64;
-        Self {
-            tensor: scaled(sample.tensor),
-            scalar: scaled(sample.scalar),
-            shared: scaled(sample.shared),
-            conflicts: scaled(sample.conflicts),
-            ..self
-        }
     }
 
     /// Wide accesses take a pass for each half or quarter of the warp. In a pass, different words of

@@ -6,7 +6,6 @@ use std::ops::Range;
 use crate::Result;
 use crate::instructions::{self, Action};
 use crate::ptx::{self, Statement};
-use crate::settings::SETTINGS;
 use crate::warp::Register;
 
 /// The special registers, which take the first slots.
@@ -41,8 +40,6 @@ pub struct Kernel {
     pub has_atomics: bool,
     /// Whether it may start before earlier kernels have ended.
     pub waits_for_grid: bool,
-    /// Only for `FAKE_COUNT`.
-    pub trace: Option<std::sync::Arc<Self>>,
 }
 
 pub struct Step {
@@ -73,20 +70,10 @@ impl Kernel {
     pub fn compile(module: &str) -> Result<Self> {
         let text = ptx::clean(module);
         let statements = ptx::parse(&text)?;
-        let mut kernel = Self::assemble(&statements)?;
-        if SETTINGS.count.is_some()
-            && let Some(trace) = crate::trace::of(statements)
-        {
-            kernel.trace = Some(Self::assemble(&trace)?.into());
-        }
-        Ok(kernel)
-    }
-
-    fn assemble(statements: &[Statement<'_>]) -> Result<Self> {
         let mut names = Names::default();
         names.kernel.slots = SPECIAL.len();
-        names.lay_out(statements)?;
-        for statement in statements {
+        names.lay_out(&statements)?;
+        for statement in &statements {
             match statement {
                 Statement::Open => names.scopes.push(Scope::default()),
                 Statement::Close => drop(names.scopes.pop()),

@@ -8,16 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::Result;
-use crate::cache::Cache;
 use crate::counters::Counters;
 use crate::instructions::Action;
 use crate::kernel::Kernel;
 use crate::memory::{Block, Global, inverted};
 use crate::settings::SETTINGS;
 use crate::warp::{LANES, Mask, Slot, Warp, each};
-
-/// The blocks of a traced kernel that also run in full.
-const SAMPLES: usize = 4;
 
 #[derive(Clone)]
 pub struct Launch {
@@ -39,40 +35,6 @@ struct Path {
 impl Launch {
     /// `warps` only saves allocating their registers for each launch.
     pub fn run(&self, global: &mut Global, warps: &mut Vec<Warp>) -> Result<Counters> {
-        self.run_blocks(global, warps, 1, None, false)
-    }
-
-    /// Like [`Launch::run`], behind a cache. A kernel with a trace runs only a sample of its blocks in full.
-    pub fn count(
-        &self,
-        global: &mut Global,
-        warps: &mut Vec<Warp>,
-        cache: &mut Cache,
-    ) -> Result<Counters> {
-        let Some(kernel) = self.kernel.trace.clone() else {
-            return self.run_blocks(global, warps, 1, Some(cache), false);
-        };
-        let sample = self.run_blocks(global, warps, self.blocks() / SAMPLES + 1, None, false)?;
-        let all = Self {
-            kernel,
-            ..self.clone()
-        }
-        .run_blocks(global, warps, 1, Some(cache), true)?;
-        Ok(all.completed(sample))
-    }
-
-    fn blocks(&self) -> usize {
-        self.grid.iter().map(|size| *size as usize).product()
-    }
-
-    fn run_blocks(
-        &self,
-        global: &mut Global,
-        warps: &mut Vec<Warp>,
-        stride: usize,
-        cache: Option<&mut Cache>,
-        is_traced: bool,
-    ) -> Result<Counters> {
         let kernel = &*self.kernel;
         let count = self.threads().div_ceil(LANES);
         warps.resize_with(count.max(warps.len()), Warp::default);
@@ -88,25 +50,20 @@ impl Launch {
             local_bytes: kernel.local_bytes,
             parameters: inverted(&self.parameters),
             counters: Counters::default(),
-            cache,
-            is_traced,
             is_reversed: false,
             is_corrupt: SETTINGS.corrupts(&kernel.name),
             journal: None,
         };
-        let blocks = self.blocks();
-        let seeks_races = !kernel.has_atomics && SETTINGS.count.is_none();
-        for number in (0..blocks).step_by(stride) {
-            let stores = block.counters.stores;
+        let blocks: usize = self.grid.iter().map(|size| *size as usize).product();
+        for number in 0..blocks {
             let place = coordinates(number, self.grid);
             block.is_reversed = number % 2 == 1;
-            let result = if (number == 0 || number == blocks - 1) && seeks_races {
+            let result = if (number == 0 || number == blocks - 1) && !kernel.has_atomics {
                 self.run_both_ways(place, warps, &mut block)
             } else {
                 self.run_block(place, warps, &mut block)
             };
             result.map_err(|error| format!("{}, block {place:?}: {error}", kernel.name))?;
-            block.counters.blocks += u64::from(block.counters.stores > stores);
         }
         Ok(block.counters)
     }

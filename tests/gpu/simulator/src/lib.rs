@@ -15,7 +15,6 @@
 
 mod accounts;
 mod api;
-mod cache;
 mod counters;
 mod instructions;
 mod kernel;
@@ -24,7 +23,6 @@ mod memory;
 mod ptx;
 mod server;
 mod settings;
-mod trace;
 mod warp;
 
 /// The error says what a kernel, or the program that drives it, has done wrong.

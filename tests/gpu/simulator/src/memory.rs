@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use memmap2::{MmapMut, MmapOptions};
 
 use crate::Result;
-use crate::cache::Cache;
 use crate::counters::Counters;
 use crate::settings::SETTINGS;
 use crate::warp::{LANES, Lanes, Mask, Warp, has};
@@ -34,9 +33,6 @@ pub struct Block<'a> {
     pub local_bytes: usize,
     pub parameters: Vec<u8>,
     pub counters: Counters,
-    pub cache: Option<&'a mut Cache>,
-    /// Whether it runs a trace, which has no numbers to store.
-    pub is_traced: bool,
     /// Whether the warps run backwards, and fragments have their second layout.
     pub is_reversed: bool,
     /// Whether the numbers that it stores in global memory are wrong.
@@ -129,12 +125,6 @@ impl Block<'_> {
         addresses: &Lanes<u64>,
         mut values: Lanes<[u8; N]>,
     ) -> Result {
-        if self.is_traced {
-            let numbers = values.as_flattened_mut().as_chunks_mut().0;
-            for (number, seed) in numbers.iter_mut().zip(self.counters.stores << 7..) {
-                *number = arbitrary(seed).to_le_bytes();
-            }
-        }
         values
             .as_flattened_mut()
             .iter_mut()
@@ -184,8 +174,7 @@ impl Block<'_> {
                 ),
                 PARAMETERS => (&mut self.parameters, 0),
                 _ => {
-                    self.counters
-                        .global(addresses, inside, N, is_store, self.cache.as_deref_mut());
+                    self.counters.global(addresses, inside, is_store);
                     (self.global.region(base)?, 0)
                 }
             };
@@ -206,14 +195,6 @@ impl Block<'_> {
         }
         Ok(())
     }
-}
-
-/// A number between -1 and 1.
-fn arbitrary(seed: u64) -> f32 {
-    let mixed = (0..3).fold(seed, |bits, _| {
-        (bits ^ bits >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-    });
-    mixed as i64 as f32 / i64::MAX as f32
 }
 
 pub fn inverted(bytes: &[u8]) -> Vec<u8> {

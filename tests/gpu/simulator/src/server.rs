@@ -12,7 +12,6 @@ use half::bf16;
 
 use crate::Result;
 use crate::accounts::{Account, Totals};
-use crate::cache::{Cache, Traffic};
 use crate::kernel::Kernel;
 use crate::launch::Launch;
 use crate::memory::Global;
@@ -34,8 +33,6 @@ pub struct Server {
     pub allocations: u64,
     pub totals: Totals,
     pub warps: Vec<Warp>,
-    /// The step that `FAKE_COUNT` names, and the first card's cache since it began.
-    pub counted: (String, Cache),
 }
 
 #[derive(Default)]
@@ -179,35 +176,9 @@ impl Server {
             .expect("the stream has work")
     }
 
-    fn count(&mut self, step: String, launch: &Launch) -> Result {
-        if self.counted.0 != step {
-            self.counted = (step, Cache::default());
-        }
-        let (step, cache) = &mut self.counted;
-        let counters = launch.count(&mut self.cards[0].memory, &mut self.warps, cache)?;
-        let Traffic { moved, needed } = std::mem::take(&mut cache.traffic);
-        let name = &launch.kernel.name;
-        let useful = counters.useful;
-        let blocks = counters.blocks;
-        SETTINGS.record(
-            "counts",
-            format_args!("{step} {name} {counters} {useful} {moved} {needed} {blocks}"),
-        );
-        Ok(())
-    }
-
     fn launch(&mut self, card: usize, launch: &Launch) -> Result {
         if SETTINGS.is_dry {
             return Ok(());
-        }
-        match SETTINGS
-            .count
-            .as_ref()
-            .and_then(|file| std::fs::read_to_string(file).ok())
-        {
-            Some(step) if step.is_empty() || card > 0 => return Ok(()),
-            Some(step) => return self.count(step, launch),
-            None => {}
         }
         let counters = launch.run(&mut self.cards[card].memory, &mut self.warps)?;
         let name = &launch.kernel.name;
@@ -251,7 +222,7 @@ impl Server {
 
     /// Like NCCL's ring, it begins each slice of the numbers on another card, and rounds after each term.
     fn add(&mut self, cards: &[usize], parts: &[Part]) -> Result {
-        if SETTINGS.is_dry || exists(&SETTINGS.count) {
+        if SETTINGS.is_dry {
             return Ok(());
         }
         let Part {

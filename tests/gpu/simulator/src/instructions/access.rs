@@ -68,7 +68,6 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
             16 => start_copy::<16>(operands),
             _ => unknown(),
         },
-        ["cp", "traced"] => count_copy(operands),
         ["cp", "async", "commit_group"] => compute(|warp, _| {
             lanes(warp.active).for_each(|lane| warp.groups[lane] += 1);
             Ok(())
@@ -202,31 +201,7 @@ fn start_copy<const N: usize>(operands: &mut Operands<'_, '_>) -> Result<Action>
             });
         }
         if reading != 0 {
-            block
-                .counters
-                .global(&from, reading, N, false, block.cache.as_deref_mut());
-        }
-        Ok(())
-    })
-}
-
-/// What a trace keeps of an asynchronous copy.
-fn count_copy(operands: &mut Operands<'_, '_>) -> Result<Action> {
-    let from = Address::of(operands, 1, &[])?;
-    let bytes = operands.constant(2)?;
-    let size = operands.one(operands.texts.len() - 1)?;
-    compute(move |warp, block| {
-        let sizes = warp.get::<u32>(size);
-        let reading = warp.active
-            & (0..LANES).fold(0, |mask, lane| mask | u32::from(sizes[lane] > 0) << lane);
-        if reading != 0 {
-            block.counters.global(
-                &from.get(warp),
-                reading,
-                bytes,
-                false,
-                block.cache.as_deref_mut(),
-            );
+            block.counters.global(&from, reading, false);
         }
         Ok(())
     })
