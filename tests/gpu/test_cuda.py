@@ -106,9 +106,9 @@ class KernelBench(unittest.TestCase):
         self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.server = Simulated(self.folder, FAKE_DRY="1")
 
-    def variant(self, name, first_line):
+    def variant(self, name, last_line):
         (self.folder / name).mkdir()
-        (self.folder / name / "matmul.cu").write_text(f"{first_line}\n{(KERNEL_SOURCES / 'matmul.cu').read_text()}")
+        (self.folder / name / "matmul.cu").write_text(f"{(KERNEL_SOURCES / 'matmul.cu').read_text()}{last_line}\n")
         return self.folder / name
 
     def bench(self, cases, *variants):

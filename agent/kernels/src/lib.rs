@@ -59,7 +59,7 @@ pub use logits::Logits;
 pub use lora::LoraWeights;
 pub use reference::{tensor, values};
 pub use sampling::{GpuSamplingParams, LogitEdit};
-pub use steps::DeviceStepRunner;
+pub use steps::{DeviceStepRunner, GraphLimits};
 pub use unpaged_cache::UnpagedKvCache;
 
 /// The version of the CPU's kernels, part of the numerics id. Increase it with every change that affects

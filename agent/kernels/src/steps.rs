@@ -13,21 +13,28 @@ pub struct DeviceStepRunner {
     gpu: Option<cuda::GpuStepRunner>,
 }
 
+/// The steps that a GPU captures as CUDA graphs.
+#[derive(Debug, Clone, Copy)]
+pub struct GraphLimits {
+    pub max_rows: usize,
+    /// The most tokens of a sequence.
+    pub max_context: usize,
+}
+
 impl DeviceStepRunner {
-    /// With `graph_max_context`, a GPU captures CUDA graphs for sequences of up to that many tokens. A rank of a split
-    /// model has a `communicator`.
+    /// Without `graphs`, a GPU launches each kernel itself. A rank of a split model has a `communicator`.
     #[cfg_attr(not(feature = "gpu"), allow(unused_variables))]
     pub fn new(
         ops: &DeviceOps,
-        graph_max_context: Option<usize>,
+        graphs: Option<GraphLimits>,
         communicator: Option<&dyn AllReduce>,
     ) -> Self {
         Self {
             #[cfg(feature = "gpu")]
-            gpu: ops.gpu().map(|gpu| match graph_max_context {
-                Some(max_context) => cuda::GpuStepRunner::with_graphs(
+            gpu: ops.gpu().map(|gpu| match graphs {
+                Some(limits) => cuda::GpuStepRunner::with_graphs(
                     gpu,
-                    max_context,
+                    limits,
                     communicator.and_then(AllReduce::communicator),
                 ),
                 None => cuda::GpuStepRunner::new(gpu),

@@ -292,10 +292,13 @@ impl LayerLoader<'_> {
 
     /// Creates the runner of the model's steps, which may capture CUDA graphs.
     pub fn new_step_runner(&self) -> DeviceStepRunner {
-        let graph_context = self.options.uses_cuda_graphs.then_some(self.max_context);
+        let limits = izar_kernels::GraphLimits {
+            max_rows: izar_sizing::max_graph_rows(self.options.max_batch),
+            max_context: self.max_context,
+        };
         DeviceStepRunner::new(
             &self.ops,
-            graph_context,
+            self.options.uses_cuda_graphs.then_some(limits),
             self.options.tp_group.communicator(),
         )
     }

@@ -39,7 +39,8 @@ pub use experts::ExpertWidth;
 pub use kv_cache::{EXTRA_SEQUENCE_SLOTS, KvCacheSizing};
 use steps::GPU_HEADROOM_BYTES;
 pub use steps::{
-    CUDA_GRAPH_BATCH_SIZES, MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS, nccl_bytes,
+    CUDA_GRAPH_BATCH_SIZES, MAX_GPU_PREFILL_TOKENS, MAX_GPU_QUERY_KEY_PAIRS, max_graph_rows,
+    nccl_bytes,
 };
 use storage::CheckpointPrecision;
 pub use storage::WeightStoragePolicy;

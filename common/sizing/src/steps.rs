@@ -87,12 +87,11 @@ impl ModelFootprint {
         let row = self.elements_per_token(engine) + copies * self.config.vocab_size;
         let context = self.max_context(engine) as usize;
         let graph = |rows: &usize| rows * row + self.peak_score_elements(rows * context);
-
-        // A step is padded to the next graph, and urgent sequences run beside a full batch.
-        let sequences = engine.max_batch as usize + EXTRA_SEQUENCE_SLOTS as usize;
-        let max_rows = sequences.max(MIN_PLANNED_GRAPH_ROWS);
-        let count = CUDA_GRAPH_BATCH_SIZES.partition_point(|rows| *rows < max_rows) + 1;
-        CUDA_GRAPH_BATCH_SIZES.iter().take(count).map(graph).sum()
+        let max_rows = max_graph_rows(engine.max_batch as usize);
+        let sizes = CUDA_GRAPH_BATCH_SIZES
+            .iter()
+            .filter(|rows| **rows <= max_rows);
+        sizes.map(graph).sum()
     }
 
     /// The activations that a layer holds for each token, without an indexer's scores.
@@ -129,6 +128,14 @@ impl ModelFootprint {
     fn max_over_layers(&self, measure: impl Fn(&LayerSpec) -> usize) -> usize {
         self.config.layers.iter().map(measure).max().unwrap_or(0)
     }
+}
+
+/// The rows of the largest CUDA graph of a deployment.
+pub fn max_graph_rows(max_batch: usize) -> usize {
+    // A step is padded to the next graph, and urgent sequences run beside a full batch.
+    let rows = (max_batch + EXTRA_SEQUENCE_SLOTS as usize).max(MIN_PLANNED_GRAPH_ROWS);
+    let larger = CUDA_GRAPH_BATCH_SIZES.partition_point(|size| *size < rows);
+    CUDA_GRAPH_BATCH_SIZES[larger.min(CUDA_GRAPH_BATCH_SIZES.len() - 1)]
 }
 
 /// The part of [`ModelFootprint::step_bytes`] that NCCL takes as the GPUs connect. A worker measures it instead.

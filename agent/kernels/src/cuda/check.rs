@@ -22,7 +22,7 @@ const MAX_PANIC_CHARS: usize = 240;
 
 /// Whether a GPU of this process has stopped using its tensor cores.
 pub(super) static ARE_TENSOR_CORES_DISABLED: AtomicBool = AtomicBool::new(false);
-/// Skips all checks, for a simulated GPU that only counts and computes no true results.
+/// Skips all checks, for benchmarks whose results nobody reads.
 #[cfg(feature = "cuda-tests")]
 pub static SKIP_KERNEL_CHECKS: AtomicBool = AtomicBool::new(false);
 

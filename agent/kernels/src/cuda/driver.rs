@@ -1,6 +1,6 @@
 //! What NVIDIA's driver and libraries must provide before Burn may use a GPU.
 
-use std::sync::Once;
+use std::sync::{LazyLock, Once};
 
 use burn::tensor::{Device, DeviceType};
 use cudarc::driver::CudaContext;
@@ -19,6 +19,9 @@ const REQUIRED_CUDA_HEADERS: [&str; 3] = ["cuda_fp16.h", "crt/mma.h", "cuda/barr
 
 /// The major version. Data-centre GPUs before it have no f16 arithmetic.
 const MIN_COMPUTE_CAPABILITY: i32 = 6;
+
+/// Older drivers cannot capture a programmatic dependent launch in a graph.
+const MIN_DEPENDENT_LAUNCH_CUDA_VERSION: i32 = 12_030;
 
 /// By default, no thread may wait for any GPU while one captures a graph. This exempts the calling thread, because the
 /// GPUs of a split model begin and end their captures at different moments.
@@ -92,6 +95,13 @@ pub fn memory_stats(index: u16) -> Option<GpuMemoryStats> {
         // Two transfers in each cycle.
         bytes_per_s: 2e3 * f64::from(kilohertz.ok()?) * f64::from(bus_bits.ok()?) / 8.0,
     })
+}
+
+/// Whether the driver lets kernels start early, once a GPU is open.
+pub fn supports_dependent_launch() -> bool {
+    static IS_SUPPORTED: LazyLock<bool> =
+        LazyLock::new(|| cuda_versions().driver >= MIN_DEPENDENT_LAUNCH_CUDA_VERSION);
+    *IS_SUPPORTED
 }
 
 /// The versions of the libraries, once a GPU is open.

@@ -18,8 +18,8 @@ use super::kv_cache::BlockTable;
 use super::launch_errors;
 use super::nccl::NcclCommunicator;
 use super::sampler::PendingTokens;
-use crate::BLOCK_TOKENS;
 use crate::gpu_counters::{self, GpuCounters};
+use crate::{BLOCK_TOKENS, GraphLimits};
 
 /// Larger steps take so long that their launches do not matter, and each graph keeps its memory.
 pub const MAX_CUDA_GRAPH_ROWS: usize = 256;
@@ -43,8 +43,7 @@ pub struct GpuStepRunner {
     gpu: Gpu,
     /// Only in a split model.
     communicator: Option<NcclCommunicator>,
-    /// The most tokens of a sequence.
-    max_context: usize,
+    limits: GraphLimits,
     /// The graph of each bucket, by its rows. `None` without graphs, and after a fall-back.
     graphs: Option<HashMap<usize, CapturedGraph>>,
     /// The tokens of the next step, if the host does not know them.
@@ -60,21 +59,29 @@ struct CapturedGraph {
 
 impl GpuStepRunner {
     pub fn new(gpu: &Gpu) -> Self {
+        let limits = GraphLimits {
+            max_rows: 0,
+            max_context: 0,
+        };
         Self {
             graphs: None,
-            ..Self::with_graphs(gpu, 0, None)
+            ..Self::with_graphs(gpu, limits, None)
         }
     }
 
     pub fn with_graphs(
         gpu: &Gpu,
-        max_context: usize,
+        limits: GraphLimits,
         communicator: Option<&NcclCommunicator>,
     ) -> Self {
+        assert!(
+            limits.max_rows <= MAX_CUDA_GRAPH_ROWS,
+            "recurrent layers have room for a graph's rows"
+        );
         Self {
             gpu: gpu.clone(),
             communicator: communicator.cloned(),
-            max_context,
+            limits,
             graphs: Some(HashMap::new()),
             fed_tokens: None,
         }
@@ -88,7 +95,7 @@ impl GpuStepRunner {
     /// Whether a graphable step with this many tokens would be computed several times, to capture its graph.
     pub fn would_capture(&self, tokens: usize) -> bool {
         let rows = bucket_rows(tokens);
-        rows <= MAX_CUDA_GRAPH_ROWS
+        rows <= self.limits.max_rows
             && self
                 .graphs
                 .as_ref()
@@ -109,7 +116,7 @@ impl GpuStepRunner {
         mut compute: impl FnMut(&crate::AttentionMetadata) -> Option<Tensor<2>> + Send,
     ) -> Option<Tensor<2>> {
         let step = &host_metadata.step;
-        let mut table = HostBlockTable::new(BLOCK_TOKENS, self.max_context);
+        let mut table = HostBlockTable::new(BLOCK_TOKENS, self.limits.max_context);
         for span in &step.spans {
             let rows = span.positions().map(|position| (position + 1, 0));
             table.push(span.block_table.iter().copied(), rows);
@@ -160,7 +167,7 @@ impl GpuStepRunner {
             logits
         };
         let logits = self.gpu.clone().run_on_gpu_thread(|| {
-            let replayed = if is_graphable && inputs.padded_rows() <= MAX_CUDA_GRAPH_ROWS {
+            let replayed = if is_graphable && inputs.padded_rows() <= self.limits.max_rows {
                 self.replay(inputs, |gpu_inputs| {
                     compute(gpu_inputs).expect("a regular step has logits")
                 })

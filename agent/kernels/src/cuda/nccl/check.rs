@@ -124,7 +124,11 @@ impl NcclCommunicator {
             tokens: vec![1_f32.to_bits()],
             ..HostStepInputs::default()
         };
-        let mut step_runner = GpuStepRunner::with_graphs(gpu, 0, Some(self));
+        let limits = crate::GraphLimits {
+            max_rows: inputs.padded_rows(),
+            max_context: 0,
+        };
+        let mut step_runner = GpuStepRunner::with_graphs(gpu, limits, Some(self));
         step_runner.run_with_inputs(&inputs, true, &mut |gpu_inputs: &GpuStepInputs| {
             let copy = self.cast_and_add(&gpu_inputs.tokens, None, shape, [DType::F32; 2]);
             let sum = self.all_reduce_as(DType::F32, gpu.wrap(copy, shape), None);

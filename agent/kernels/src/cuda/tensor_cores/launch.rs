@@ -19,8 +19,8 @@ use cudarc::nvrtc;
 use izar_common::blob::hash;
 
 use super::{CudaKernel, KernelLaunch};
-use crate::cuda::compiled;
 use crate::cuda::gpu::{Gpu, GpuBuffer};
+use crate::cuda::{compiled, driver};
 use crate::gpu_counters;
 
 type CudaServer = <CudaRuntime as cubecl::__private::Runtime>::Server;
@@ -44,7 +44,8 @@ impl LoadedFunction {
         // Profilers tell the variants apart by the end of their names.
         let entry = format!("{}_{}", kernel.name, &key[..8]);
         let images = compiled::get_or_compile(&key, || {
-            compile(source, &[target, format!("-DNAME={entry}")])
+            // Warnings would come before an error in the log.
+            compile(source, &[target, format!("-DNAME={entry}"), "-w".into()])
         })?;
         let entry = CString::new(entry)?;
         let handle = gpu.run_on_gpu_thread(|| load(&images, entry, hardware.shared_bytes));
@@ -74,7 +75,9 @@ pub(super) unsafe fn submit(gpu: &Gpu, function: LoadedFunction, launch: KernelL
         grid: launch.grid,
         shared_bytes: launch.shared_bytes,
         scalars: launch.scalars.iter().map(|scalar| *scalar as u32).collect(),
-        starts_early: launch.may_start_early && gpu.library.tiles.dependent_launch,
+        starts_early: launch.may_start_early
+            && gpu.library.tiles.dependent_launch
+            && driver::supports_dependent_launch(),
     };
     let stream_id = StreamId::current();
     gpu_counters::record_launch(function.name);

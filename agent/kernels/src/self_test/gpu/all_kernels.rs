@@ -99,7 +99,11 @@ fn run_matmuls(ops: &DeviceOps, layer: &Linear) {
 fn run_graph(ops: &DeviceOps) {
     let layer = seeded_linear(ops, PackedWeightFormat::F16, TEST_MATRIX_SHAPE, 1);
     let plan = ops.attention_metadata(vec![sequence_span(0..1, 0, vec![0])], &[1.0], 1.0);
-    GpuStepRunner::with_graphs(layer.on_gpu().gpu(), 1, None).run(&plan, &[1], true, |plan| {
+    let limits = crate::GraphLimits {
+        max_rows: 1,
+        max_context: 1,
+    };
+    GpuStepRunner::with_graphs(layer.on_gpu().gpu(), limits, None).run(&plan, &[1], true, |plan| {
         Some(layer.forward(layer.on_gpu().embed(&plan.on_gpu().tokens, 0)))
     });
 }
