@@ -1,6 +1,7 @@
 """`izar dev`, as an operator and an application see it. All requests use TLS."""
 
 import contextlib
+import hashlib
 import http.client
 import json
 import re
@@ -12,11 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from kit.processes import Deadline, Failure, Process, output_of
+from kit.processes import Deadline, Failure, Process, in_parallel, output_of
 
 Json = dict[str, Any]
 
 STOP_TIMEOUT_S = 5
+HASHING_THREADS = 8
 COMPLETIONS = "/v1/completions"
 # How an engine says that it has given up a fast path.
 FALL_BACK = re.compile(r".*(?:replace the tensor cores|replace graphs).*")
@@ -53,10 +55,27 @@ class Cluster:
         return output_of(self.program, *words, "--socket", self.socket, timeout_s=deadline.left_s())
 
     def import_model(self, deadline: Deadline, name: str, path: Path) -> None:
+        """Imports a model without copying its weights.
+
+        The controller and the agent would each keep a copy, which takes minutes and fills the disk. Both name their
+        files by SHA-256, and accept one that is there already, so they get links. They still verify the content.
+        """
+        if name in self.imported:
+            return
+        files = sorted(path.resolve().glob("*.safetensors"))
+        by_hash = dict(zip(in_parallel(sha256, files, HASHING_THREADS), files, strict=True))
         with self.import_lock:
             if name not in self.imported:
+                self.link_files("c1", by_hash)
                 self.izar_text(deadline, "models", "import", path, "--name", name)
+                # Not sooner, because an agent deletes the files that belong to no model.
+                self.link_files("a1", by_hash)
                 self.imported.add(name)
+
+    def link_files(self, node: str, by_hash: dict[str, Path]) -> None:
+        for digest, file in by_hash.items():
+            with contextlib.suppress(FileExistsError):
+                (self.folder / node / "data/blobs" / digest).symlink_to(file)
 
     @contextlib.contextmanager
     def deployed(self, deadline: Deadline, model: str, name: str, *options: str | int) -> Iterator[None]:
@@ -132,3 +151,8 @@ def events(response: http.client.HTTPResponse) -> Iterator[Json]:
                 raise Failure(f"a stream ended with an error: {event['error']}")
             yield event
     raise Failure("a stream broke off")
+
+
+def sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
