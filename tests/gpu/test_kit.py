@@ -65,15 +65,16 @@ class Kit(unittest.TestCase):
 
     def test_a_wrong_kernel_is_named(self):
         self.leave_out_the_cluster()
-        done = self.run_kit("probe", FAKE_CORRUPT="matmul")
+        # The GPU fails soon after the first check, which spares the simulator minutes of further ones.
+        done = self.run_kit("probe", FAKE_CORRUPT="matmul", FAKE_FAULT="12")
         self.assertEqual(done.returncode, 1, done.stderr)
-        self.assertRegex(self.report(), r"## probe: FAILED\n\n\*\*Failed:\*\* .*(matmul|product)")
+        self.assertRegex(self.report(), r"## probe: FAILED\n\n\*\*Failed:\*\* .*the kernel matmul, .*failed its check")
 
     def test_a_kernel_that_hangs_is_named_and_the_other_engine_is_still_measured(self):
         self.leave_out_the_cluster()
-        done = self.run_kit("probe speed --engines vllm --stage-timeout 60", FAKE_HANG_KERNEL="matmul")
+        done = self.run_kit("probe speed --engines vllm --stage-timeout 15", FAKE_HANG_KERNEL="matmul")
         self.assertEqual(done.returncode, 1, done.stderr)
-        self.assertRegex(self.report(), r"\*\*Failed:\*\* .*checking .*(matmul|product).* 60 s")
+        self.assertRegex(self.report(), r"\*\*Failed:\*\* the kernel matmul hangs while checking products")
         self.assertIn("## speed: passed", self.report())
 
     def test_parts_may_arrive_one_at_a_time_and_a_damaged_one_is_refused(self):

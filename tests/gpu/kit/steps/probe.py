@@ -5,12 +5,20 @@ import re
 from kit import cuda
 from kit.cluster import Cluster
 from kit.context import Context
-from kit.processes import Deadline, Line, in_background
+from kit.processes import Deadline, Line, Process, in_background
 from kit.report import Section
 
 # The two readings are a moment apart.
 MAX_TEMPERATURE_DIFFERENCE_C = 10
 MAX_MEMORY_DIFFERENCE = 0.02
+# A second run finds most kernels compiled, so it need not wait as long for a hang.
+MIN_RETRY_TIMEOUT_S = 20
+
+# After a fault of the GPU, there are thousands of these. They stay in the log.
+LOG_LINE = re.compile(r"^\d{4}-\d\d-\d\dT.*\n", re.MULTILINE)
+FINDING = re.compile(r"^ *(?:FAILED|SLOWER)  (.*)", re.MULTILINE)
+STAGE_TIME = re.compile(r"^ *([\d.]+) s  ", re.MULTILINE)
+HANG = re.compile(r"cuda:\d+: (?P<stage>.*) did not finish within(?:.*; the last kernel was (?P<kernel>\S+))?")
 
 
 def run(context: Context, section: Section, deadline: Deadline) -> None:
@@ -25,20 +33,40 @@ def run(context: Context, section: Section, deadline: Deadline) -> None:
 
 def check_kernels(context: Context, section: Section, deadline: Deadline) -> None:
     # Izar's own timeout comes first, because it names the check that hangs.
-    stage_timeout_s = min(context.options.stage_timeout, max(int(deadline.left_s() / 2), 1))
-    line: Line = [context.agent, "probe", "--kernels", "--device", context.device]
-    process = context.start_izar("probe", line, IZAR_CARD_TIMEOUT_S=str(stage_timeout_s))
+    stage_timeout_s = min(context.options.stage_timeout, deadline.left_s() / 2)
+    process = start_probe(context, "probe", stage_timeout_s)
     status = process.wait(deadline)
 
-    output = process.output()
+    output = LOG_LINE.sub("", process.output())
     section.blocks["output"] = f"```text\n{output.rstrip()}\n```"
-    findings = re.findall(r"^ *(?:FAILED|SLOWER)  (.*)", output, re.MULTILINE)
+    findings = FINDING.findall(output)
     for finding in findings:
         section.fail(finding)
     if status == 0:
         section.note("All checks of kernels passed.")
     elif status is None or not findings:
         section.fail(process.describe(status))
+    if HANG.search(output):
+        slowest_s = max(map(float, STAGE_TIME.findall(output)), default=0)
+        name_hanging_kernel(context, section, deadline, min(stage_timeout_s, MIN_RETRY_TIMEOUT_S + 2 * slowest_s))
+
+
+def name_hanging_kernel(context: Context, section: Section, deadline: Deadline, stage_timeout_s: float) -> None:
+    """Launches are queued, so the last one before a timeout is the one that hangs only if each of them blocks."""
+    process = start_probe(context, "probe-blocking", stage_timeout_s, CUDA_LAUNCH_BLOCKING="1")
+    status = process.wait(deadline)
+    if hang := HANG.search(process.output()):
+        kernel = f"the kernel {hang['kernel']}" if hang["kernel"] else "the driver"
+        section.fail(f"{kernel} hangs while {hang['stage']}")
+    elif status is None:
+        section.fail(process.describe(status))
+    else:
+        section.note("Nothing hangs with CUDA_LAUNCH_BLOCKING=1, so suspect kernels that overlap, or a busy server.")
+
+
+def start_probe(context: Context, name: str, stage_timeout_s: float, **variables: str) -> Process:
+    line: Line = [context.agent, "probe", "--kernels", "--device", context.device]
+    return context.start_izar(name, line, IZAR_CARD_TIMEOUT_S=str(max(int(stage_timeout_s), 1)), **variables)
 
 
 def compare_readings(context: Context, section: Section, deadline: Deadline, cluster: Cluster, is_steady: bool) -> None:
