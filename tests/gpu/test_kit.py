@@ -3,6 +3,7 @@
 import json
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -14,12 +15,12 @@ from cards import PROGRAMS, ROOT
 
 # With such short texts, there are few kernels to compile and to simulate.
 SMALL = (
-    "--checkpoints qwen2 awq --answer-context 8 --answer-streams 2 --parallel 2 --sanitize "
+    "--checkpoints qwen2 awq --answer-context 8 --answer-streams 2 --parallel 2 --sanitize qwen2 "
     "--sanitizer-tools memcheck --models tiny --cells 2x1 2x2 4 --tokens 2 --rounds 1 --gpu-memory-gib 80 "
     "--step-timeout 3000 --deadline 3600"
 )
-# Runs the program after the sanitizer's four options, and finds nothing.
-SANITIZER = '#!/bin/sh\nshift 8\n"$@" && echo "========= ERROR SUMMARY: 0 errors"\n'
+# Runs the program after the sanitizer's four options, and finds nothing. It skips `probe`, which takes minutes here.
+SANITIZER = '#!/bin/sh\nshift 8\n[ "$2" = probe ] || "$@" && echo "========= ERROR SUMMARY: 0 errors"\n'
 
 
 class Kit(unittest.TestCase):
@@ -62,6 +63,14 @@ class Kit(unittest.TestCase):
         with tarfile.open(self.folder / "izar-report/logs.tar.gz") as archive:
             engines = {record["engine"] for record in json.load(archive.extractfile("logs/speed.json"))}
         self.assertEqual(engines, {"izar", "vllm", "vllm-invariant"})
+
+    def test_a_feature_that_fails_does_not_stop_the_others(self):
+        done = self.run_kit("features --feature-model tiny --feature-seconds 3000")
+        self.assertEqual(done.returncode, 1, done.stdout + done.stderr)
+        failed = re.findall(r"\*\*Failed:\*\* (.*?):", self.report())
+        self.assertEqual(failed, ["vllm, schema", "vllm, adapters"])
+        self.assertRegex(self.report(), r"\| with top-p \| [\d.,]+ \| 200.0 \| vllm \|")
+        self.assertRegex(self.report(), r"\| with 2 adapters \| [\d.,]+ \| - \| vllm \|")
 
     def test_a_wrong_kernel_is_named(self):
         self.leave_out_the_cluster()

@@ -19,6 +19,7 @@ Json = dict[str, Any]
 
 STOP_TIMEOUT_S = 5
 HASHING_THREADS = 8
+BOUNDARY = "izar-kit-boundary"
 COMPLETIONS = "/v1/completions"
 # How an engine says that it has given up a fast path.
 FALL_BACK = re.compile(r".*(?:replace the tensor cores|replace graphs).*")
@@ -77,22 +78,33 @@ class Cluster:
             with contextlib.suppress(FileExistsError):
                 (self.folder / node / "data/blobs" / digest).symlink_to(file)
 
+    def import_adapter(self, deadline: Deadline, deployment: str, folder: Path) -> str:
+        """Returns the adapter's name."""
+        access = ("--ready-file", self.folder / "ready.json")
+        return str(self.izar(deadline, "tune", "import", folder, "--model", deployment, *access)["id"])
+
     @contextlib.contextmanager
     def deployed(self, deadline: Deadline, model: str, name: str, *options: str | int) -> Iterator[None]:
         """Serves an imported model as `name`, without drafts. A worker that uses slower kernels is a failure."""
         try:
-            try:
-                self.izar_text(deadline, "models", "deploy", model, "--name", name, "--draft=none", "--wait", *options)
-            except Failure as error:
-                details = [f"{one['state']}: {one['detail']}" for one in self.workers(Deadline(STOP_TIMEOUT_S), name)]
-                raise Failure("\n".join([*details, str(error)])) from None
+            self.deploy(deadline, model, name, "--draft=none", *options)
             yield
-            for worker in self.workers(deadline, name):
-                if worker["state"] == "ready" and FALL_BACK.search(worker["detail"]):
-                    raise Failure(f"the worker fell back: {worker['detail']}")
+            self.refuse_fall_back(deadline, name)
         finally:
             with contextlib.suppress(Failure):
                 self.izar_text(Deadline(STOP_TIMEOUT_S), "models", "undeploy", name)
+
+    def deploy(self, deadline: Deadline, model: str, name: str, *options: str | int) -> None:
+        try:
+            self.izar_text(deadline, "models", "deploy", model, "--name", name, "--wait", *options)
+        except Failure as error:
+            details = [f"{one['state']}: {one['detail']}" for one in self.workers(Deadline(STOP_TIMEOUT_S), name)]
+            raise Failure("\n".join([*details, str(error)])) from None
+
+    def refuse_fall_back(self, deadline: Deadline, name: str) -> None:
+        for worker in self.workers(deadline, name):
+            if worker["state"] == "ready" and FALL_BACK.search(worker["detail"]):
+                raise Failure(f"the worker fell back: {worker['detail']}")
 
     def workers(self, deadline: Deadline, name: str) -> list[Json]:
         deployments = self.izar(deadline, "models", "list")["deployments"]
@@ -113,21 +125,23 @@ class Cluster:
         address = urllib.parse.urlsplit(self.ready["endpoint"]).netloc
         return http.client.HTTPSConnection(address, timeout=deadline.left_s() + 0.1, context=self.tls)
 
-    def send(self, connection: http.client.HTTPSConnection, route: str, body: Json) -> http.client.HTTPResponse:
-        headers = {"Authorization": f"Bearer {self.ready['key']}", "Content-Type": "application/json"}
-        connection.request("POST", route, json.dumps(body).encode(), headers)
+    def send(self, connection: http.client.HTTPSConnection, route: str, body: Json | bytes) -> http.client.HTTPResponse:
+        """A body of bytes is a `form`."""
+        kind = f"multipart/form-data; boundary={BOUNDARY}" if isinstance(body, bytes) else "application/json"
+        headers = {"Authorization": f"Bearer {self.ready['key']}", "Content-Type": kind}
+        connection.request("POST", route, body if isinstance(body, bytes) else json.dumps(body).encode(), headers)
         response = connection.getresponse()
         if response.status != 200:
             raise Failure(f"{route} answered {response.status}: {response.read().decode()[:300]}")
         return response
 
     @contextlib.contextmanager
-    def request(self, deadline: Deadline, route: str, body: Json) -> Iterator[http.client.HTTPResponse]:
+    def request(self, deadline: Deadline, route: str, body: Json | bytes) -> Iterator[http.client.HTTPResponse]:
         with contextlib.closing(self.connect(deadline)) as connection:
             try:
                 yield self.send(connection, route, body)
             except TimeoutError:
-                raise Failure(f"{body['model']} did not answer before the deadline") from None
+                raise Failure(f"{route} did not answer before the deadline") from None
 
     def complete(self, deadline: Deadline, model: str, prompt: list[int], **fields: object) -> Json:
         with self.request(deadline, COMPLETIONS, {"model": model, "prompt": prompt, **fields}) as response:
@@ -151,6 +165,14 @@ def events(response: http.client.HTTPResponse) -> Iterator[Json]:
                 raise Failure(f"a stream ended with an error: {event['error']}")
             yield event
     raise Failure("a stream broke off")
+
+
+def form(fields: dict[str, str], file: bytes) -> bytes:
+    parts = {f'name="{name}"': value.encode() for name, value in fields.items()}
+    parts['name="file"; filename="file"'] = file
+    head = f"--{BOUNDARY}\r\nContent-Disposition: form-data; "
+    body = b"".join(f"{head}{name}\r\n\r\n".encode() + content + b"\r\n" for name, content in parts.items())
+    return body + f"--{BOUNDARY}--\r\n".encode()
 
 
 def sha256(path: Path) -> str:

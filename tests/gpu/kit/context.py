@@ -37,16 +37,20 @@ class Context:
 
     def present_engines(self) -> list[str]:
         engines = ["izar", "baseline"] if self.baseline.exists() else ["izar"]
+        return [*engines, "vllm", "vllm-invariant"] if self.has_package("vllm") else engines
+
+    def has_package(self, name: str) -> bool:
         try:
-            output_of(self.options.python, "-P", "-c", "import importlib.util as u; assert u.find_spec('vllm')")
+            output_of(self.options.python, "-P", "-c", f"import importlib.util as u; assert u.find_spec('{name}')")
         except Failure:
-            return engines
-        return [*engines, "vllm", "vllm-invariant"]
+            return False
+        return True
 
     def needed_models(self) -> list[Model]:
         options = self.options
         of_step = {
             "load": [options.load_model],
+            "features": [options.feature_model],
             "accuracy": options.accuracy_models,
             "speed": options.models,
             "profile": options.models,

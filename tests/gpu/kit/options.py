@@ -17,6 +17,7 @@ STEPS = {
     "speed": "tokens per second at published shapes, beside vLLM and a baseline",
     "profile": "each kernel's share of a step, and the gaps between kernels",
     "accuracy": "log-probabilities at published shapes against transformers in f32, beside vLLM's",
+    "features": "top-p, a schema, adapters, drafts, encoders, images and speech, beside vLLM or transformers",
     "load": "a cluster's rate, memory, a full KV cache, and killed workers",
     "chat": "`izar dev` with a trained model against the CPU; needs --chat-model",
 }
@@ -38,6 +39,7 @@ def parse() -> argparse.Namespace:
     add_general(parser)
     add_checks(parser)
     add_timings(parser)
+    add_features(parser)
     add_load(parser)
     options = parser.parse_args()
 
@@ -104,6 +106,13 @@ def add_timings(parser: argparse.ArgumentParser) -> None:
     add("--tokens", type=positive, default=64, help="tokens that each stream decodes (%(default)s)")
     add("--rounds", type=positive, help="rounds of each cell (3, or 1 beyond 20,000 prompt tokens in all)")
     add("--no-precompile", action="store_true", help="do not compile Izar's kernels for all models at once first")
+
+
+def add_features(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("features").add_argument
+    model = Model.parse("1.5b")
+    add("--feature-model", type=Model.parse, default=model, help="dense; tiny also shrinks the others (%(default)s)")
+    add("--feature-seconds", type=positive, default=100, help="the longest that the step takes (%(default)s)")
 
 
 def add_load(parser: argparse.ArgumentParser) -> None:

@@ -91,7 +91,7 @@ class Peer:
 
     def launch(self) -> None:
         context = self.context
-        variables = {name: value for name, value in DEFAULT_VARIABLES.items() if name not in context.environment}
+        variables = default_variables(context)
         variables["VLLM_BATCH_INVARIANT"] = str(int(self.engine == "vllm-invariant"))
         switch = context.scratch / f"{self.name}.switch"
         if self.traced:
@@ -132,6 +132,10 @@ class Peer:
         if self.process:
             self.process.kill()
             self.process = None
+
+
+def default_variables(context: Context) -> dict[str, str]:
+    return {name: value for name, value in DEFAULT_VARIABLES.items() if name not in context.environment}
 
 
 def plan(context: Context) -> list[Peer]:

@@ -1,7 +1,7 @@
 """Decides when each step runs. Time on a GPU server is scarce, so only timings have the GPU to themselves.
 
 First, all at once: the checks, the weights, Izar's compilation and the first wave of vLLM's processes. Then, one
-after another: that wave's timings, Izar's timings, the further waves, and the steps that need all of the memory.
+after another: the features, that wave's timings, Izar's, the further waves, and the steps that need all of the memory.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ from kit.context import Context
 from kit.peers import Peer
 from kit.processes import Deadline, Failure, in_background, in_parallel
 from kit.report import Report
-from kit.steps import answers, chat, load, probe, profile, sanitizer
+from kit.steps import answers, chat, features, load, probe, profile, sanitizer
 from kit.steps.accuracy import Accuracy
 from kit.steps.speed import Speed
 
@@ -44,14 +44,19 @@ class Schedule:
         self.agents = {engine: agent for engine, agent in self.agents.items() if engine in context.engines}
         self.speed = Speed(context, self.sections["speed"]) if "speed" in self.sections else None
         self.accuracy = Accuracy(context, self.sections["accuracy"]) if "accuracy" in self.sections else None
+        self.features = features.Features(context, self.sections["features"]) if "features" in self.sections else None
 
     def run(self) -> None:
         waiting = list(self.peers)
         memory_bytes = self.usable_memory_bytes() if waiting else 0
         with self.gpu(fcntl.LOCK_SH):
-            wave = self.run_shared(waiting, memory_bytes)
+            # The engines of the features keep their memory until they are timed.
+            wave = self.run_shared(waiting, memory_bytes - (features.MEMORY_BYTES if self.features else 0))
         if "small" in self.context.clusters:
             self.context.clusters["small"].stop()
+        if self.features:
+            with self.gpu(fcntl.LOCK_EX):
+                self.whole_step("features", self.features.measure)
 
         # What the other work takes of the GPU is only an estimate, so these get a second chance.
         crowded_out = [peer for peer in wave if peer.lacked_memory()]
@@ -109,6 +114,8 @@ class Schedule:
         if self.accuracy:
             needed_bytes = sum(model.weight_bytes() + ACCURACY_OVERHEAD_BYTES for model in options.accuracy_models)
             yield functools.partial(self.part, "accuracy", "", self.accuracy.compute), needed_bytes
+        if self.features:
+            yield functools.partial(self.part, "features", "start", self.features.start), 0
         if "load" in self.sections:
             needed_bytes = options.load_model.weight_bytes() + 2 * SHORT_MODEL_BYTES
             prepare = functools.partial(load.prepare, context)

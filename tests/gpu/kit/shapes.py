@@ -111,7 +111,8 @@ TINY_LATENT: Config = {"num_attention_heads": 2, "num_key_value_heads": 2, "q_lo
 TINY_EXPERTS: Config = {"n_routed_experts": 16, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
 
 SHAPES: dict[str, Config] = {
-    # DeepSeek-R1-Distill-Qwen-7B and -32B.
+    # DeepSeek-R1-Distill-Qwen-1.5B, -7B and -32B.
+    "1.5b": qwen2(1536, 8960, 28, 12, 2, vocabulary=151936),
     "7b": qwen2(3584, 18944, 28, 28, 4),
     "7b-awq": qwen2(3584, 18944, 28, 28, 4) | AWQ,
     "32b-awq": qwen2(5120, 27648, 64, 40, 8) | AWQ,

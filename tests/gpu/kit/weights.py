@@ -14,9 +14,9 @@ from pathlib import Path
 
 import numpy
 
-from kit import golden
+from kit import golden, workloads
 from kit.processes import Failure, in_parallel
-from kit.shapes import Model, Tensor
+from kit.shapes import WEIGHT_DEVIATION, Model, Tensor
 
 # Large enough that no two rows of a matrix are likely to be equal.
 POOL_NUMBERS = 1 << 24
@@ -76,12 +76,28 @@ def write_checkpoint(model: Model, shared: Path, folder: Path) -> None:
     (folder / "config.json").write_text(json.dumps(model.config))
 
 
-def write_shard(path: Path, tensors: list[Tensor]) -> None:
+def write_adapter(model: Model, folder: Path) -> None:
+    """Writes a LoRA adapter for the attention of a model in bf16, in PEFT's format."""
+    rank, layers = workloads.ADAPTER_RANK, workloads.ADAPTED_LAYERS
+    tensors = []
+    for weight in (tensor for index in range(model.layers) for tensor in model.layer(index)):
+        stem = weight.name.removesuffix(".weight")
+        if stem.endswith(layers):
+            outputs, inputs = weight.shape
+            for part, shape in (("A", (rank, inputs)), ("B", (outputs, rank))):
+                tensors.append(Tensor(f"base_model.model.{stem}.lora_{part}.weight", shape, "normal", WEIGHT_DEVIATION))
+    folder.mkdir()
+    write_shard(folder / "adapter_model.safetensors", tensors, seed=folder.name)
+    config = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": layers}
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+
+
+def write_shard(path: Path, tensors: list[Tensor], seed: str = "") -> None:
     with path.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if path.exists():
             return
-        offsets = random.Random(path.name)
+        offsets = random.Random(path.name + seed)
         with path.with_suffix(".partial").open("wb") as file:
             file.write(header(tensors))
             for tensor in tensors:

@@ -2,6 +2,7 @@
 
 A prompt token takes 1 ms and a step 10 ms, or twice that in the batch-invariant mode. Like vLLM, it refuses requests
 that exceed its context, and names its outputs by the caller's ids, although `add_request` returns another.
+It lacks the modules for schemas and adapters, so those features fail.
 """
 
 import os
@@ -24,6 +25,8 @@ class SamplingParams:
     ignore_eos: bool = False
     detokenize: bool = True
     prompt_logprobs: int | None = None
+    logprobs: int | None = None
+    top_p: float = 1.0
 
 
 @dataclass
@@ -45,15 +48,24 @@ class LLM:
         max_num_batched_tokens: int,
         kv_cache_memory_bytes: int,
         gpu_memory_utilization: float,
+        compilation_config: dict[str, object] | None = None,
+        speculative_config: dict[str, object] | None = None,
+        enable_lora: bool = False,
+        max_loras: int = 1,
     ) -> None:
         assert os.path.exists(f"{model}/config.json") and not enable_prefix_caching
         assert max_num_seqs <= max_num_batched_tokens and 0 < gpu_memory_utilization <= 1
         self.llm_engine = LLMEngine(max_model_len, max_num_seqs)
         time.perf_counter = lambda: self.llm_engine.now
 
-    def generate(self, prompts: list[Prompt], sampling: SamplingParams, *, use_tqdm: bool) -> list[SimpleNamespace]:
-        """Only scores prompts. Every token has a log-probability of -1."""
-        assert sampling.prompt_logprobs == 0 and not self.llm_engine.requests
+    def generate(
+        self, prompts: list[Prompt], sampling: SamplingParams, *, use_tqdm: bool, lora_request: None = None
+    ) -> list[SimpleNamespace]:
+        """Every token of a prompt has a log-probability of -1."""
+        assert not self.llm_engine.requests
+        if sampling.prompt_logprobs is None:
+            self.llm_engine.now += sampling.max_tokens * STEP_S
+            return [SimpleNamespace(outputs=[SimpleNamespace(token_ids=[0] * sampling.max_tokens)]) for _ in prompts]
         outputs = []
         for prompt in prompts:
             self.llm_engine.check(prompt, sampling)

@@ -66,7 +66,7 @@ def name_hanging_kernel(context: Context, section: Section, deadline: Deadline, 
 
 def start_probe(context: Context, name: str, stage_timeout_s: float, **variables: str) -> Process:
     line: Line = [context.agent, "probe", "--kernels", "--device", context.device]
-    return context.start_izar(name, line, IZAR_CARD_TIMEOUT_S=str(max(int(stage_timeout_s), 1)), **variables)
+    return context.start_izar(name, line, None, IZAR_CARD_TIMEOUT_S=str(max(int(stage_timeout_s), 1)), **variables)
 
 
 def compare_readings(context: Context, section: Section, deadline: Deadline, cluster: Cluster, is_steady: bool) -> None:
