@@ -12,7 +12,7 @@ from typing import Any
 import outside
 from testbed import CONTROLLERS, ROOT, Testbed
 
-RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")}
+RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0")}
 # Fields that describe running processes, what they can read now, or a single request, not stored data.
 TRANSIENT = {"workers", "ready", "unplaced", "unmet", "here", "bytes_here", "stored_in_4_bits"}
 # Losses, scores and log probabilities depend a little on the processor and the kernels.

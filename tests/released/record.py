@@ -22,6 +22,7 @@ from pathlib import Path
 
 import level3
 import level4
+import level5
 import outside
 import surface
 import tiny_model
@@ -61,6 +62,8 @@ class Recorder(Recording):
         self.add_tenants()
         self.add_models()
         level4.merge_changes_of_both_sites(self)
+        level5.accept_a_lack(self)
+        level5.leave_and_return(self)
         level4.revert_a_change(self)
         self.add_conversations()
         self.add_documents()
@@ -80,6 +83,10 @@ class Recorder(Recording):
         level4.add_validation(self)
         level4.release_a_reservation(self)
         level4.count_refusals(self)
+        level5.add_calibrated_rounding(self)
+        level5.add_early_v4_prompts(self)
+        level5.add_former_documents(self)
+        level5.note_a_truncated_prompt(self)
         self.add_refusals()
         self.leave_site_b_behind()
         self.back_up()
@@ -109,6 +116,7 @@ class Recorder(Recording):
         for node in CONTROLLERS["a"]:
             shutil.rmtree(testbed.folder / node)
             testbed.izar(f"restore {backup} --config {node}.toml")
+        level5.retire_a_site(testbed)
 
         testbed.configure("a", partner="b")
         testbed.configure("b", partner="a")

@@ -10,7 +10,7 @@ TESTBED = "/proc/self/cwd"
 # The longest time for which a tenant may keep conversations: ten years.
 KEEP = "--context-hours 87600"
 # The feature level of the release that is recorded.
-LEVEL = 4
+LEVEL = 5
 
 
 class Recording:

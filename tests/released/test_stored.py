@@ -4,6 +4,7 @@ import shutil
 import unittest
 
 from fixture import differences, export_trails, job_events, losses_after, unpack
+from level5 import ACCEPTED_LACK, RETIRED_SITE
 from testbed import CONTROLLERS, Failure, Testbed
 
 
@@ -300,3 +301,45 @@ class FourthUnfinished(Fourth, Unfinished):
 
 class FourthRestored(Fourth, ThirdRestored):
     pass
+
+
+class Fifth:
+    VERSION = "0.5.0"
+    MODELS = (*Fourth.MODELS, "rounded")
+
+
+class FifthFiles(Fifth, Files):
+    pass
+
+
+class FifthRestarted(Fifth, Restarted):
+    pass
+
+
+class FifthUnfinished(Fifth, Unfinished):
+    pass
+
+
+class FifthRestored(Fifth, ThirdRestored):
+    pass
+
+
+class FifthSites(Fifth, Unpacked):
+    def test_a_retired_site_stays_retired_and_an_accepted_lack_stays_accepted(self):
+        testbed = self.testbed
+        testbed.start("a-c1", "a-c3", "b-c1")
+        testbed.wait_for_partner("a-c1")
+        for node in ("a-c1", "a-c3"):
+            testbed.wait_for_quorum(node)
+            self.assertEqual([one["site"] for one in testbed.admin("sites", node)["retired_sites"]], [RETIRED_SITE])
+
+        # The lack returns once site a serves, because site b has no agent.
+        testbed.api(self.keys["research"], f"POST /v1/fine_tuning/jobs/{self.ids['unfinished job']}/cancel")
+        testbed.start("a-agent")
+
+        def accepted_lacks(node):
+            verdicts = testbed.admin("sites", node)["alone"]
+            return [lack["name"] for verdict in verdicts for lack in verdict["lacks"] if lack["accepted"]]
+
+        for node in ("a-c3", "b-c1"):
+            self.assertEqual(testbed.until("the lack", lambda at=node: accepted_lacks(at)), [ACCEPTED_LACK])
