@@ -1,4 +1,4 @@
-"""Routes, a hosted model, a guard, end users and a document that the release sets up, and rolling.py keeps using."""
+"""Routes, a hosted model, a guard, end users and documents that the release sets up, and rolling.py keeps using."""
 
 import json
 from typing import Any
@@ -31,6 +31,9 @@ class Controls:
         self.kept = self.respond("regular", "a-c1")
         self.to_erase = self.respond("leaver", "a-c1")
         self.document = self.add_document()
+        self.former_document = self.add_document()
+        testbed.api(key, f"DELETE {self.former_document}")
+        self.chat_key: str = testbed.admin("keys create --operations chat")["key"]
         testbed.wait_for_partner("a-c1")
 
     def add_document(self) -> str:
@@ -51,6 +54,10 @@ class Controls:
             assert refusal.status_code == 400 and "content_filter" in refusal.text, (node, refusal.text)
         hosted = self.chat("public", "Call 13800138000.", node)
         assert HOSTED_ANSWER in hosted.text, (node, hosted.text)
+        attachment = {"type": "file", "file": {"file_id": self.former_document.rpartition("/")[2]}}
+        body = {"model": "echo", "messages": [{"role": "user", "content": [attachment]}]}
+        refusal = self.testbed.request(self.chat_key, "POST /v1/chat/completions", body, node)
+        assert refusal.status_code == 403 and "`documents`" in refusal.text, (node, refusal.text)
         exported = json.loads(self.testbed.izar("contexts export default --user regular", node))
         assert exported["messages"][-1]["content"] == self.kept["output"][0]["content"][0]["text"], (node, exported)
 
@@ -65,6 +72,8 @@ class Controls:
         testbed.api(self.key, f"POST {self.document}/{'withdraw' if is_withdrawn else 'reinstate'}", node=node)
         testbed.izar(f"routes weights chat stopped={self.weight}", node)
         testbed.izar(f"guards set trial names {'--fail-open' if fails_open else ''}", node)
+        # The provider counts five tokens, so every controller must record that it has truncated this prompt.
+        self.chat("public", "A long story. " * 1500, node).raise_for_status()
         testbed.izar("contexts remove default --user leaver --yes", node)
         testbed.wait_for_partner(node)
 

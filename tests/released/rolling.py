@@ -21,7 +21,7 @@ AGENTS = {"a": ["a-agent", "a-second-agent"], "b": ["b-agent"]}
 ALL_CONTROLLERS = CONTROLLERS["a"] + CONTROLLERS["b"]
 # In the order of upgrade.yml, which is also that of a rollback.
 NODES = CONTROLLERS["a"] + AGENTS["a"] + CONTROLLERS["b"] + AGENTS["b"]
-OLD_LEVEL, NEW_LEVEL = 4, 5
+OLD_LEVEL, NEW_LEVEL = 5, 6
 # Longer than a restarted controller waits for its agents before it agrees to a level.
 SETTLE_S = 13
 
