@@ -36,7 +36,7 @@ CARD_MIB = 81920
 # What the planner leaves for the driver.
 DRIVER_BYTES = 1536 << 20
 TOLERANCE = 0.05
-COUNTS = ("compilations", "launches", "sums", "barriers", "host_ns")
+COUNTS = ("compilations", "launches", "collectives", "barriers", "host_ns")
 PROMPT = "a prompt of 512 tokens"
 
 DENSE = {"num_key_value_heads": 8, "max_position_embeddings": 131072}
@@ -243,7 +243,7 @@ def show(lines: list[Line]) -> None:
 
 
 def compare(other: Path) -> None:
-    """Both get a format that 0.2.0 has too, and a small batch, with which they start sooner."""
+    """Both get a small batch, with which they start sooner."""
     deployment = Deployment(R1, 8, "int4", max_batch=1)
     with tempfile.TemporaryDirectory(dir=WORK) as folder:
         model = Path(folder) / "model"

@@ -28,12 +28,12 @@ class Cuda(unittest.TestCase):
         server = self.server("A100:80:8192")
         report = server.bench(GOLDEN / "llama", "--quant f16 --ledger --prompt 16 --tokens 40 --batch 2,1")
         step, calls = report["ledger"][1], [" ".join(words) for words in server.calls()]
-        self.assertEqual((step["launches"], step["syncs"], step["returned_bytes"]), (2, 1, 4))
+        self.assertEqual((step["launches"], step["syncs"], step["returned_bytes"]), (3, 1, 4))
         self.assertAlmostEqual(report["bandwidth_bytes_per_s"], 2039e9, delta=1e9)
 
         steps = [calls_of.split("\n")[1:-1] for calls_of in "\n".join(calls).split("graph")[-31:-1]]
         kinds = [[call.split()[0] for call in own] for own in steps]
-        self.assertEqual({(own.count("launch"), own.count("read")) for own in kinds}, {(1, 1)})
+        self.assertEqual({(own.count("launch"), own.count("read")) for own in kinds}, {(2, 1)})
         # CubeCL itself waits now and then, before it reuses the memory of earlier copies.
         self.assertLess(sum(own.count("wait") for own in kinds) / len(kinds), 1.3)
         self.assertNotIn("refused", [words[0] for words in server.calls()])
@@ -50,12 +50,12 @@ class Cuda(unittest.TestCase):
         for family in ("llama", "deepseek-v3.2", "deepseek-v4", "deepseek-v4.1"):
             server = self.server(TWO_CARDS)
             server.bench(GOLDEN / family, f"{SMALL} --split 2")
-            first, second = ([words for words in server.calls(card) if words[0] == "sum"] for card in (0, 1))
-            self.assertGreater([words[2] for words in second].count("bf16"), 20)
+            first, second = ([words for words in server.calls(card) if words[0] == "gather"] for card in (0, 1))
+            self.assertGreater(len(second), 20)
             self.assertEqual(first, second)
             for card, draws in enumerate((1, 0)):
                 steps = " ".join(words[0] for words in server.calls(card)).split("graph")[-4:-1]
-                kinds = [[own.count(kind) for kind in ("launch", "read", "sum", "wait")] for own in steps]
+                kinds = [[own.count(kind) for kind in ("launch", "read", "gather", "wait")] for own in steps]
                 # In one of them, CubeCL may wait to reuse the memory of earlier copies.
                 self.assertGreaterEqual(kinds.count([draws, draws, 0, 1]), 2, (family, kinds))
 

@@ -400,7 +400,7 @@ class PlantedFaults(Driver):
         assert_array_equal(self.read(self.out, other)[:32], A[:32])
 
 
-class Sums(Driver):
+class Collectives(Driver):
     def setUp(self):
         super().setUp()
         group, self.ranks = NcclId(), {}
@@ -416,22 +416,34 @@ class Sums(Driver):
         join(0, A)
         second.join()
 
-    def start_sum(self, rank):
+    def start_gather(self, rank):
         address, communicator, stream = self.ranks[rank]
-        self.call("ncclAllReduce", address, address, len(A), 7, 0, communicator, stream)
+        self.call("ncclAllGather", address, address, 8, 1, communicator, stream)
         return address, stream
 
-    def test_a_sum_waits_for_all_cards(self):
+    def test_a_gather_waits_for_all_cards(self):
         results = []
-        first = threading.Thread(target=lambda: results.append(self.read(*self.start_sum(0))))
+        first = threading.Thread(target=lambda: results.append(self.read(*self.start_gather(0))))
         first.start()
         first.join(0.3)
         self.assertEqual(results, [])
-        results.append(self.read(*self.start_sum(1)))
+        results.append(self.read(*self.start_gather(1)))
         first.join()
-        assert_array_equal(results, [A + B, A + B])
+        assert_array_equal([own[:4] for own in results], [[*A[:2], *B[:2]]] * 2)
 
-    def test_a_graph_has_the_sums_of_a_second_stream_that_it_joins(self):
+    def test_a_message_needs_a_receiver_of_its_size(self):
+        def exchange(received_bytes):
+            for rank, (call, size) in enumerate((("ncclSend", 8), ("ncclRecv", received_bytes))):
+                address, communicator, stream = self.ranks[rank]
+                self.call("ncclGroupStart")
+                self.call(call, address, size, 1, 1 - rank, communicator, stream)
+                self.call("ncclGroupEnd")
+            return self.read(address, stream)
+
+        assert_array_equal(exchange(8)[:4], [*A[:2], *B[2:4]])
+        self.assertRaises(Fault, exchange, 4)
+
+    def test_a_graph_has_the_collectives_of_a_second_stream_that_it_joins(self):
         def follow(later, earlier):
             event = self.create("cuEventCreate")
             self.call("cuEventRecord", event, earlier)
@@ -440,7 +452,7 @@ class Sums(Driver):
         def record(is_joined):
             self.call("cuStreamBeginCapture_v2", 0)
             follow(self.ranks[0][2], 0)
-            self.start_sum(0)
+            self.start_gather(0)
             if is_joined:
                 follow(0, self.ranks[0][2])
             self.call("cuStreamEndCapture", 0, byref(graph))
@@ -450,8 +462,9 @@ class Sums(Driver):
         record(True)
         for _ in range(2):
             self.call("cuGraphLaunch", graph, 0)
-            self.start_sum(1)
-        assert_array_equal(self.read(self.ranks[0][0]), 2 * (A + B))
+            self.start_gather(1)
+        # The first gather has replaced the numbers of the second card.
+        assert_array_equal(self.read(self.ranks[0][0])[:4], [*A[:2], *A[:2]])
 
     def test_only_an_exempt_thread_may_wait_while_another_card_records(self):
         self.call("cuStreamBeginCapture_v2", self.ranks[1][2])
@@ -460,5 +473,5 @@ class Sums(Driver):
         self.call("cuStreamSynchronize", 0)
 
     def test_loading_a_kernel_while_another_card_waits_in_a_sum_is_a_deadlock(self):
-        self.start_sum(1)
+        self.start_gather(1)
         self.assert_found("cuModuleLoadData can deadlock", "out[T] = 0;")

@@ -75,6 +75,8 @@ pub(crate) mod score_replay;
 mod sparse;
 #[cfg(feature = "gpu")]
 mod step;
+#[cfg(feature = "cuda")]
+mod stream;
 #[cfg(feature = "gpu")]
 mod tensor_cores;
 #[cfg(all(test, feature = "wgpu-tests"))]

@@ -1,23 +1,23 @@
 //! All-reduce and gather over the GPUs of a split model, through NCCL.
 //!
-//! NCCL adds in an order that depends on an element's position in its buffer, and thus on the batch. Two terms have no
-//! order, so GPUs add in pairs, then pairs of pairs, and so on (recursive doubling). Four GPUs send 4/3 of the bytes of
-//! NCCL's own ring this way, and eight GPUs 12/7.
+//! NCCL adds in an order that depends on an element's position in its buffer, and thus on the batch. So it only moves the
+//! terms, and a kernel adds them in the order of the ranks. For a small sum, each rank gathers all terms. For a large one,
+//! each adds up one slice, and then gathers the other slices. Both ways give the same bits.
 //!
-//! An all-reduce kernel waits on its GPU until the other ranks have launched theirs. Meanwhile, a call such as loading
+//! A kernel of NCCL waits on its GPU until the other ranks have launched theirs. Meanwhile, a call such as loading
 //! a kernel or pinning memory can wait for that GPU and hold up the other threads' launches: a deadlock. So the threads
-//! pass a barrier before and after the launches of an all-reduce, and no other call comes between. They wait only for
+//! pass a barrier before and after each of NCCL's calls, and no other call comes between. They wait only for
 //! each other, never for the GPUs.
 
 mod check;
+#[cfg_attr(not(feature = "cuda"), path = "nccl/absent.rs")]
+mod library;
 
 use std::ops::Range;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 
 use burn::tensor::{DType, Tensor};
-use cubecl::device::DeviceId;
 use cubecl::prelude::*;
-use cubecl::server::ReduceOperation;
 use izar_common::wire::agent::ComputeDevice;
 
 use super::Error;
@@ -25,22 +25,43 @@ use super::gpu::{Gpu, GpuBuffer, configure, element_type};
 use crate::startup;
 use crate::{AllReduce, DeviceOps, ShardForward, gpu_counters, values};
 pub use check::try_graphs;
+use library::NcclHandle;
+
+/// A sum is small if its terms of all ranks, in f32, take no more than this. Its time is then mostly latency.
+const MAX_SMALL_SUM_BYTES: usize = 2 << 20;
+
+/// The slices of a large sum are multiples of this many elements, so that NCCL can move them as vectors.
+const SLICE_ALIGNMENT: usize = 128;
 
 /// One rank's handle to the GPUs that share a model.
 #[derive(Debug, Clone)]
 pub struct NcclCommunicator {
     rank: usize,
+    handle: NcclHandle,
     /// The dtype in which the outputs of attention and MLP blocks are all-reduced.
     dtype: DType,
     shared: Arc<CommunicatorShared>,
 }
 
-/// One round of an all-reduce, as one rank sees it.
-struct ReduceRound {
-    /// Before the round, groups of this many ranks have the same sum; afterwards, groups of twice as many.
-    group_size: usize,
-    /// See [`partners`].
-    ranks: Vec<usize>,
+/// The inputs of [`add_terms`].
+struct Terms<'a> {
+    /// `[ranks, count]`.
+    buffer: &'a GpuBuffer,
+    dtype: DType,
+    ranks: usize,
+    count: usize,
+}
+
+impl<'a> Terms<'a> {
+    /// With one term, a sum only converts it.
+    fn single(buffer: &'a GpuBuffer, dtype: DType, count: usize) -> Self {
+        Self {
+            buffer,
+            dtype,
+            ranks: 1,
+            count,
+        }
+    }
 }
 
 /// The state that all ranks share.
@@ -58,6 +79,10 @@ impl NcclCommunicator {
     /// Connects GPUs of one type, and checks their all-reduce. Returns a communicator for each.
     pub fn connect(devices: &[ComputeDevice], reduce_in_bf16: bool) -> Result<Vec<Self>, Error> {
         let gpus = open_all(devices)?;
+        let stage = startup::ALL_REDUCE_CHECK_STAGE_NAME;
+        let action = format!("{stage} between {} cards", devices.len());
+        let _step = startup::begin_stage(devices[0], &action);
+        let handles = NcclHandle::connect(&gpus)?;
         let dtype = if reduce_in_bf16 && gpus[0].has_bf16 {
             DType::BF16
         } else {
@@ -71,6 +96,7 @@ impl NcclCommunicator {
         });
         let for_rank = |rank: usize| Self {
             rank,
+            handle: handles[rank],
             dtype,
             shared: members.clone(),
         };
@@ -80,64 +106,40 @@ impl NcclCommunicator {
     }
 
     /// All-reduces the output of an attention or MLP block, without waiting. The `residual` is added afterwards, in
-    /// f32. Each rank's thread must call this. `partial` may be overwritten.
+    /// f32. Each rank's thread must call this.
     pub fn all_reduce_output(&self, partial: Tensor<2>, residual: Option<Tensor<2>>) -> Tensor<2> {
         self.all_reduce_as(self.dtype, partial, residual)
     }
 
     /// Gathers the `columns` of all ranks into `[rows, width]` on rank 0. The others get their own shard back.
-    ///
-    /// The shards lie one after the other, and each rank has zeros in place of the others'. So all-reduces join them,
-    /// and only those that lead to rank 0 are needed.
     fn gather(&self, shard: Tensor<2>, columns: Range<usize>, width: usize) -> Tensor<2> {
         let gpu = self.gpu();
         let rows = shard.dims()[0];
-        let shards = gpu.empty(rows * width);
-        gpu_counters::record_traffic(4 * rows * columns.len(), shards.bytes);
-        surround_with_zeros::launch(
-            &gpu.client,
-            gpu.grid_over([rows, width]),
-            gpu.block_dim(),
-            GpuBuffer::from_tensor(shard.clone()).arg(),
-            shards.arg(),
-            rows * columns.start,
-            width,
-        );
-        let zeros = self.zeros_for(&shards);
+        let own = GpuBuffer::from_tensor(shard.clone()).slice(0, 4 * rows * columns.len());
         let all_columns = || {
             let all = self.shared.gather_columns.lock();
             all.unwrap_or_else(PoisonError::into_inner)
         };
         all_columns()[self.rank] = columns;
-
-        self.flush_and_barrier();
+        self.barrier();
         let all_columns = all_columns().clone();
-        let slice_of_ranks = |all: &GpuBuffer, ranks: Range<usize>| {
-            let start = all_columns[ranks.start].start;
-            let end = all_columns[ranks.end - 1].end;
-            all.slice(4 * rows * start, 4 * rows * (end - start))
-        };
-        let rounds = self
-            .rounds()
-            .filter(|round| round.ranks[0] % round.group_size == 0);
-        for ReduceRound { group_size, ranks } in rounds {
-            let group = ranks[0]..self.world_size().min(ranks[0] + 2 * group_size);
-            let [sum, zeros] = [&shards, &zeros].map(|all| slice_of_ranks(all, group.clone()));
-            self.reduce_round(&ranks, &sum, &zeros, DType::F32);
-        }
-        self.sync_collectives();
         if self.rank > 0 {
+            self.in_lockstep(|| self.handle.exchange(gpu, &[(0, own)], &[]));
             return shard;
         }
 
+        let allocate = |rank: usize| (rank, gpu.empty(rows * all_columns[rank].len()));
+        let others: Vec<_> = (1..self.world_size()).map(allocate).collect();
+        self.in_lockstep(|| self.handle.exchange(gpu, &[], &others));
         let all = gpu.empty(rows * width);
-        gpu_counters::record_traffic(all.bytes, all.bytes);
-        for (rank, columns) in all_columns.iter().enumerate() {
+        gpu_counters::record_traffic(all.bytes, 2 * all.bytes);
+        for (rank, shard) in [(0, own)].into_iter().chain(others) {
+            let columns = &all_columns[rank];
             place_columns::launch(
                 &gpu.client,
                 gpu.grid_over([rows, columns.len()]),
                 gpu.block_dim(),
-                slice_of_ranks(&shards, rank..rank + 1).arg(),
+                shard.arg(),
                 all.arg(),
                 columns.start,
                 columns.len(),
@@ -173,76 +175,66 @@ impl NcclCommunicator {
         partial: Tensor<2>,
         residual: Option<Tensor<2>>,
     ) -> Tensor<2> {
-        let shape = partial.dims();
-        let mut sum = GpuBuffer::from_tensor(partial);
-        if dtype != DType::F32 {
-            sum = self.cast_and_add(&sum, None, shape, [DType::F32, dtype]);
-        }
-        let zeros = self.zeros_for(&sum);
-        self.flush_and_barrier();
-        for round in self.rounds() {
-            self.reduce_round(&round.ranks, &sum, &zeros, dtype);
-        }
-        self.sync_collectives();
-        if dtype != DType::F32 || residual.is_some() {
-            sum = self.cast_and_add(
-                &sum,
-                residual.map(GpuBuffer::from_tensor),
-                shape,
-                [dtype, DType::F32],
-            );
-        }
-        self.gpu().wrap(sum, shape)
-    }
-
-    /// What a rank without a partner adds to `sum`. If all have partners, that is never read.
-    fn zeros_for(&self, sum: &GpuBuffer) -> GpuBuffer {
-        if self.world_size().is_power_of_two() {
-            sum.clone()
+        let (gpu, ranks) = (self.gpu(), self.world_size());
+        let shape @ [rows, width] = partial.dims();
+        let count = rows * width;
+        let partial = GpuBuffer::from_tensor(partial).slice(0, 4 * count);
+        let residual = residual.map(GpuBuffer::from_tensor);
+        let gathered;
+        let terms = if ranks * partial.bytes <= MAX_SMALL_SUM_BYTES {
+            gathered = self.all_gather(&partial);
+            Terms {
+                ranks,
+                ..Terms::single(&gathered, DType::F32, count)
+            }
         } else {
-            GpuBuffer::from_tensor(self.gpu().zeros([1, sum.bytes / 4]))
-        }
+            gathered = self.all_gather(&self.reduce_scatter(partial, dtype));
+            Terms::single(&gathered, dtype, count)
+        };
+        let sum = gpu.empty(count);
+        self.add(terms, dtype, residual.as_ref(), &sum, DType::F32);
+        gpu.wrap(sum, shape)
     }
 
-    /// The rounds in which this rank takes part.
-    fn rounds(&self) -> impl Iterator<Item = ReduceRound> {
-        let sizes = (0..self.world_size().next_power_of_two().ilog2()).map(|round| 1 << round);
-        sizes
-            .map(|group_size| ReduceRound {
-                group_size,
-                ranks: partners(self.rank, self.world_size(), group_size),
-            })
-            .filter(|round| round.ranks.len() > 1)
+    /// Returns this rank's slice of the sum, as `dtype`. The last slices are padded with arbitrary numbers.
+    fn reduce_scatter(&self, partial: GpuBuffer, dtype: DType) -> GpuBuffer {
+        let (gpu, ranks) = (self.gpu(), self.world_size());
+        let count = partial.bytes / 4;
+        let slice_count = count.div_ceil(ranks).next_multiple_of(SLICE_ALIGNMENT);
+        let slice_bytes = slice_count * dtype.size();
+        let allocate = |slices: usize| gpu.empty(slices * slice_bytes / 4);
+        let sent = allocate(ranks);
+        let unrounded = Terms::single(&partial, DType::F32, count);
+        self.add(unrounded, dtype, None, &sent, dtype);
+        drop(partial);
+
+        let received = allocate(ranks);
+        let [sends, receives] = [&sent, &received].map(|all| {
+            let slice = |rank| (rank, all.slice(rank * slice_bytes, slice_bytes));
+            (0..ranks).map(slice).collect::<Vec<_>>()
+        });
+        gpu_counters::record_traffic(sent.bytes, received.bytes);
+        self.in_lockstep(|| self.handle.exchange(gpu, &sends, &receives));
+        let terms = Terms {
+            ranks,
+            ..Terms::single(&received, dtype, slice_count)
+        };
+        let sum = allocate(1);
+        self.add(terms, dtype, None, &sum, dtype);
+        sum
     }
 
-    /// Lets NCCL allocate for all rounds while no all-reduce is under way.
-    fn init_collectives(&self) {
-        for round in self.rounds() {
-            let mut client = self.gpu().client.clone();
-            client.ensure_init_collective(self.device_ids(&round.ranks));
-        }
+    /// Returns the `own` buffer of each rank, one after the other.
+    fn all_gather(&self, own: &GpuBuffer) -> GpuBuffer {
+        let all = self.gpu().empty(self.world_size() * own.bytes / 4);
+        gpu_counters::record_traffic(own.bytes, all.bytes);
+        self.in_lockstep(|| self.handle.all_gather(self.gpu(), own, &all));
+        all
     }
 
-    fn reduce_round(&self, ranks: &[usize], sum: &GpuBuffer, zeros: &GpuBuffer, dtype: DType) {
-        let has_term = self.rank == ranks[0] || self.rank == ranks[ranks.len() - 1];
-        gpu_counters::record_traffic(sum.bytes, sum.bytes);
-        self.gpu().client.clone().all_reduce(
-            if has_term { sum } else { zeros }.handle.clone(),
-            sum.handle.clone(),
-            element_type(dtype),
-            self.device_ids(ranks),
-            ReduceOperation::Sum,
-        );
-    }
-
-    fn device_ids(&self, ranks: &[usize]) -> Vec<DeviceId> {
-        let id = |rank: &usize| self.shared.gpus[*rank].device.to_id();
-        ranks.iter().map(id).collect()
-    }
-
-    /// Makes the GPU's next kernels wait for its all-reduces.
-    fn sync_collectives(&self) {
-        self.gpu().client.sync_collective();
+    fn in_lockstep(&self, call_nccl: impl FnOnce()) {
+        self.flush_and_barrier();
+        call_nccl();
         self.flush_and_barrier();
     }
 
@@ -257,28 +249,28 @@ impl NcclCommunicator {
         self.shared.barrier.wait();
     }
 
-    fn cast_and_add(
+    fn add(
         &self,
-        x: &GpuBuffer,
-        residual: Option<GpuBuffer>,
-        shape @ [rows, width]: [usize; 2],
-        types @ [from, to]: [DType; 2],
-    ) -> GpuBuffer {
+        terms: Terms<'_>,
+        rounding: DType,
+        residual: Option<&GpuBuffer>,
+        out: &GpuBuffer,
+        out_dtype: DType,
+    ) {
         let gpu = self.gpu();
-        let out = gpu.empty((rows * width * to.size()).div_ceil(4));
-        let residual_bytes = residual.as_ref().map_or(0, |residual| residual.bytes);
-        gpu_counters::record_traffic(x.bytes + residual_bytes, out.bytes);
-        convert_terms::launch(
+        let residual_bytes = residual.map_or(0, |residual| residual.bytes);
+        gpu_counters::record_traffic(terms.buffer.bytes + residual_bytes, out.bytes);
+        add_terms::launch(
             &gpu.client,
-            gpu.grid_over(shape),
+            gpu.grid_over([1, terms.count]),
             gpu.block_dim(),
-            x.sized_arg(from.size()),
-            residual.as_ref().map(GpuBuffer::arg).into(),
-            out.sized_arg(to.size()),
-            width,
-            types.map(element_type),
+            terms.buffer.sized_arg(terms.dtype.size()),
+            residual.map(GpuBuffer::arg).into(),
+            out.sized_arg(out_dtype.size()),
+            terms.count,
+            terms.ranks,
+            [terms.dtype, rounding, out_dtype].map(element_type),
         );
-        out
     }
 }
 
@@ -336,55 +328,32 @@ fn open_all(devices: &[ComputeDevice]) -> Result<Vec<Gpu>, Error> {
             .expect("the card works");
         gpus.push(gpu);
     }
-    if gpus[0].client.has_device_transport() {
-        Ok(gpus)
-    } else {
-        Err(Error::NoNccl)
-    }
+    Ok(gpus)
 }
 
-/// The ranks with which `rank` reduces when two groups of `group_size` ranks are joined. The first and the last have
-/// the terms. If the second group is short, ranks without a partner are in between, and only receive.
-fn partners(rank: usize, world_size: usize, group_size: usize) -> Vec<usize> {
-    let first = rank - rank % (2 * group_size);
-    let second = first + group_size;
-    let pairs = world_size.saturating_sub(second).min(group_size);
-    if pairs == 0 {
-        return vec![rank];
-    }
-    let pair = rank % group_size % pairs;
-    let early = (first + pair..second).step_by(pairs);
-    early.chain([second + pair]).collect()
-}
-
+/// Adds the terms in f32, in the order of the ranks. Each term and the sum are rounded to `R`, but not the residual.
 #[cube(launch)]
-fn convert_terms<A: Float, B: Float>(
-    x: &[A],
+fn add_terms<T: Float, R: Float, O: Float>(
+    terms: &[T],
     residual: ComptimeOption<&[f32]>,
-    out: &mut [B],
-    width: usize,
-    #[define(A, B)] _types: [ElemType; 2],
+    out: &mut [O],
+    count: usize,
+    #[comptime] ranks: usize,
+    #[define(T, R, O)] _types: [ElemType; 3],
 ) {
-    if (ABSOLUTE_POS_X as usize) < width {
-        let at = CUBE_POS_Y as usize * width + ABSOLUTE_POS_X as usize;
-        let mut value = f32::cast_from(x[at]);
+    let at = ABSOLUTE_POS_X as usize;
+    if at < count {
+        let mut sum = f32::cast_from(R::cast_from(terms[at]));
+        #[unroll]
+        for rank in 1..ranks {
+            sum += f32::cast_from(R::cast_from(terms[rank * count + at]));
+        }
+        sum = f32::cast_from(R::cast_from(sum));
         #[comptime]
         if let ComptimeOption::Some(residual) = residual {
-            value += residual[at];
+            sum += residual[at];
         }
-        out[at] = B::cast_from(value);
-    }
-}
-
-#[cube(launch)]
-fn surround_with_zeros(shard: &[f32], all: &mut [f32], first: usize, width: usize) {
-    if (ABSOLUTE_POS_X as usize) < width {
-        let at = CUBE_POS_Y as usize * width + ABSOLUTE_POS_X as usize;
-        let mut value = 0.0f32;
-        if at >= first && at < first + shard.len() {
-            value = shard[at - first];
-        }
-        all[at] = value;
+        out[at] = O::cast_from(sum);
     }
 }
 
@@ -393,34 +362,5 @@ fn place_columns(shard: &[f32], all: &mut [f32], first: usize, width: usize, tot
     let (row, column) = (CUBE_POS_Y as usize, ABSOLUTE_POS_X as usize);
     if column < width {
         all[row * total + first + column] = shard[row * width + column];
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::partners;
-
-    #[test]
-    fn any_number_of_gpus_adds_each_term_once() {
-        for count in 2..=64_usize {
-            let mut sums: Vec<Vec<usize>> = (0..count).map(|rank| vec![rank]).collect();
-            for group_size in (0..count.next_power_of_two().ilog2()).map(|round| 1 << round) {
-                let add = |rank: usize| {
-                    let ranks = partners(rank, count, group_size);
-                    assert!(ranks.contains(&rank));
-                    assert!(
-                        ranks
-                            .iter()
-                            .all(|at| partners(*at, count, group_size) == ranks)
-                    );
-                    match ranks[..] {
-                        [first, .., last] => [&sums[first][..], &sums[last]].concat(),
-                        _ => sums[rank].clone(),
-                    }
-                };
-                sums = (0..count).map(add).collect();
-            }
-            assert!(sums.into_iter().all(|sum| sum.into_iter().eq(0..count)));
-        }
     }
 }

@@ -33,12 +33,12 @@ fn logits_agree_in_any_batch_and_a_decode_step_waits_once() {
     }
 }
 
-/// One sum over all four GPUs would fail this, because NCCL's order depends on a number's place.
+/// The batch is so large that the GPUs exchange slices.
 #[test]
 fn sums_in_bf16_are_near_and_have_the_same_bits_in_any_batch() {
     let _turn = gpu::turn();
     let devices = [0, 1, 2, 3].map(ComputeDevice::Cuda);
-    let terms = [0, 1, 2, 3].map(|seed| izar_kernels::cuda::check::seeded_values(4 * 65, seed));
+    let terms = [0, 1, 2, 3].map(|seed| izar_kernels::cuda::check::seeded_values(2100 * 65, seed));
     let exact: Vec<f32> = (0..65)
         .map(|at| terms.iter().map(|own| own[at]).sum())
         .collect();
@@ -46,13 +46,14 @@ fn sums_in_bf16_are_near_and_have_the_same_bits_in_any_batch() {
     std::thread::scope(|scope| {
         for (communicator, own) in rings.iter().zip(&terms) {
             scope.spawn(|| {
-                let [alone, batch] = [1, 4].map(|rows| {
+                let [alone, batch] = [1, 2100].map(|rows| {
                     let part = communicator
                         .gpu()
                         .tensor(own[..rows * 65].to_vec(), [rows, 65]);
                     izar_kernels::values(communicator.all_reduce_output(part, None))
                 });
                 assert_eq!(alone, batch[..65]);
+                assert!(batch.iter().all(|sum| sum.is_finite()));
                 assert!(alone.iter().all(|sum| sum.to_bits() << 16 == 0));
                 assert!(distance(&alone, &exact) < 0.01);
             });

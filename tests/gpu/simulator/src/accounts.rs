@@ -13,8 +13,6 @@ const DRIVER_BYTES: usize = 1280 << 20;
 /// The driver maps memory in units of this size, and packs only small allocations.
 const GRANULE_BYTES: usize = 2 << 20;
 const ALIGNMENT_BYTES: usize = 512;
-/// NCCL's buffers for one group of cards.
-pub const COMMUNICATOR_BYTES: usize = 384 << 20;
 /// A node of an instantiated graph.
 pub const NODE_BYTES: usize = 4 << 10;
 
@@ -35,7 +33,7 @@ pub struct Account {
 #[derive(Default)]
 pub struct Totals {
     pub modules: u64,
-    pub sums: u64,
+    pub collectives: u64,
     /// Along y or z, where CUDA allows 65,535 blocks.
     pub tallest_grid: u32,
 }
@@ -70,6 +68,11 @@ pub fn mapped(bytes: usize) -> usize {
     }
 }
 
+/// NCCL's buffers for one group of cards.
+pub fn communicator_bytes(ranks: u32) -> usize {
+    ranks.next_power_of_two().ilog2() as usize * (384 << 20)
+}
+
 /// NCCL allocates for each call in a graph: a whole unit, unless it is told to use the ordinary allocator.
 pub fn recorded_call_bytes() -> usize {
     match std::env::var("NCCL_CUMEM_ENABLE").as_deref() {
@@ -99,7 +102,7 @@ pub fn record_totals(server: &Server) {
     let fields = [
         ("compilations", totals.modules),
         ("launches", server.cards[0].launches),
-        ("sums", totals.sums),
+        ("collectives", totals.collectives),
         ("tallest_grid", totals.tallest_grid.into()),
         ("least_free_bytes", least_free_bytes.unwrap_or(0) as u64),
         ("host_ns", cpu_ns(Clock::Process) - OWN_NS.load(Relaxed)),

@@ -122,12 +122,12 @@ fn submit(server: &mut Server, stream: usize, work: Work) -> Status {
         (Some(graph), Work::Launch(launch)) => {
             server.graphs[graph].push((stream, Node::Launch(launch)))
         }
-        (Some(graph), Work::Sum(part)) => server.graphs[graph].push((stream, Node::Sum(part))),
+        (Some(graph), Work::Collective(part)) => server.graphs[graph].push((stream, Node::Collective(part))),
         (Some(_), _) => return Err(CAPTURING),
         (None, work) => {
-            if let Work::Sum(part) = work {
+            if let Work::Collective(part) = &work {
                 let before = server.end(stream);
-                server.groups[part.group].parts[part.rank].push_back((before, part));
+                server.groups[part.group].parts[part.rank].push_back((before, part.clone()));
             }
             server.streams[stream].queue.push_back(work);
         }

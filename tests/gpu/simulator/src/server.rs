@@ -1,14 +1,12 @@
 //! The cards of a server, and their streams.
 //!
 //! A stream runs only when the host waits for it, or for work that waits for it. So work that lacks a
-//! wait runs before its input exists, and reads NaN or old numbers. A sum runs when the streams of
+//! wait runs before its input exists, and reads NaN or old numbers. A collective runs when the streams of
 //! all its cards have reached it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
-
-use half::bf16;
 
 use crate::Result;
 use crate::accounts::{Account, Totals};
@@ -67,7 +65,7 @@ pub enum Work {
     Launch(Launch),
     Memory(Transfer),
     Wait(Position),
-    Sum(Part),
+    Collective(Part),
 }
 
 #[derive(Clone, Copy)]
@@ -80,7 +78,7 @@ pub enum Event {
 #[derive(Clone)]
 pub enum Node {
     Launch(Launch),
-    Sum(Part),
+    Collective(Part),
     /// An event, and a wait for the one with this index.
     Mark,
     Wait(usize),
@@ -90,19 +88,25 @@ pub enum Node {
 #[derive(Default)]
 pub struct Group {
     pub joined: usize,
-    /// For each rank, its part of the sums that have not run, and the position before it.
+    /// For each rank, its part of the collectives that have not run, and the position before it.
     pub parts: Vec<VecDeque<(Position, Part)>>,
 }
 
-/// A card's part in a sum. A transfer is a sum with one term and one receiver.
+/// Bytes that a card sends to a rank, or receives from it.
 #[derive(Clone, Copy)]
+pub struct Message {
+    pub peer: usize,
+    pub address: u64,
+    pub bytes: usize,
+}
+
+/// A card's part in a collective.
+#[derive(Clone, Default)]
 pub struct Part {
     pub group: usize,
     pub rank: usize,
-    pub from: Option<u64>,
-    pub to: Option<u64>,
-    pub is_bf16: bool,
-    pub numbers: usize,
+    pub sends: Vec<Message>,
+    pub receives: Vec<Message>,
     /// Whether a graph has launched it.
     pub is_replayed: bool,
 }
@@ -117,7 +121,7 @@ impl Server {
         }
     }
 
-    /// Runs a stream up to a position. Returns false if a sum on the way cannot run yet.
+    /// Runs a stream up to a position. Returns false if a collective on the way cannot run yet.
     pub fn run(&mut self, until: Position) -> bool {
         let card = self.streams[until.stream].card;
         while self.streams[until.stream].done < until.done {
@@ -129,8 +133,8 @@ impl Server {
                         return false;
                     }
                 }
-                Work::Sum(part) => {
-                    if !self.sum(part.group) {
+                Work::Collective(Part { group, .. }) => {
+                    if !self.run_collective(group) {
                         return false;
                     }
                     continue;
@@ -140,7 +144,7 @@ impl Server {
             let result = match self.take(until.stream) {
                 Work::Launch(launch) => self.launch(card, &launch),
                 Work::Memory(transfer) => transfer(&mut self.cards[card].memory),
-                Work::Wait(_) | Work::Sum(_) => Ok(()),
+                Work::Wait(_) | Work::Collective(_) => Ok(()),
             };
             result.unwrap_or_else(|error| self.fail(card, &error));
         }
@@ -148,7 +152,7 @@ impl Server {
     }
 
     /// Notes a call that may wait for any card while it holds the driver's lock. If a card is waiting
-    /// in a sum that another has yet to launch, a real server can hang here.
+    /// in a collective that another has yet to launch, a real server can hang here.
     pub fn block(&mut self, call: &str) {
         let is_uneven = |group: &Group| {
             group
@@ -190,12 +194,12 @@ impl Server {
         Ok(())
     }
 
-    /// Runs the next sum of a group, if all of its cards can reach it.
-    fn sum(&mut self, group: usize) -> bool {
+    /// Runs the next collective of a group, if all of its cards can reach it.
+    fn run_collective(&mut self, group: usize) -> bool {
         let parts = self.groups[group]
             .parts
             .iter()
-            .map(|own| own.front().copied());
+            .map(|own| own.front().cloned());
         let Some((starts, parts)) = parts.collect::<Option<(Vec<_>, Vec<_>)>>() else {
             return false;
         };
@@ -214,57 +218,37 @@ impl Server {
             self.groups[group].parts[rank].pop_front();
             self.take(start.stream);
         }
-        if let Err(error) = self.add(&cards, &parts) {
+        if let Err(error) = self.deliver(&cards, &parts) {
             cards.iter().for_each(|card| self.fail(*card, &error));
         }
         true
     }
 
-    /// Like NCCL's ring, it begins each slice of the numbers on another card, and rounds after each term.
-    fn add(&mut self, cards: &[usize], parts: &[Part]) -> Result {
-        if SETTINGS.is_dry {
-            return Ok(());
+    fn deliver(&mut self, cards: &[usize], parts: &[Part]) -> Result {
+        let count = |list: fn(&Part) -> usize| parts.iter().map(list).sum::<usize>();
+        if count(|part| part.sends.len()) != count(|part| part.receives.len()) {
+            return Err("the cards send and receive different numbers of messages".into());
         }
-        let Part {
-            numbers, is_bf16, ..
-        } = parts[0];
-        let size = if is_bf16 { 2 } else { 4 };
-        let mut terms = Vec::new();
-        for (card, part) in cards
-            .iter()
-            .zip(parts)
-            .skip(SETTINGS.corrupts("sums").into())
-        {
-            if (part.numbers, part.is_bf16) != (numbers, is_bf16) {
-                return Err("the cards sum tensors of different sizes".into());
-            }
-            if let Some(from) = part.from {
-                terms.push(self.cards[*card].memory.read(from, size * numbers)?);
-            }
-        }
-        let mut bytes = Vec::new();
-        for at in 0..numbers {
-            let mut sum = -0.0;
-            for own in terms
-                .iter()
-                .cycle()
-                .skip(at * terms.len() / numbers)
-                .take(terms.len())
-            {
-                let mut term = [0; 4];
-                term[4 - size..].copy_from_slice(&own[at * size..][..size]);
-                sum += f32::from_le_bytes(term);
-                if is_bf16 {
-                    sum = bf16::from_f32(sum).to_f32();
+        let mut arrivals = Vec::new();
+        for part in parts {
+            for receive in &part.receives {
+                let mut sends = parts[receive.peer].sends.iter();
+                let send = sends
+                    .find(|send| (send.peer, send.bytes) == (part.rank, receive.bytes))
+                    .ok_or("no card sends a message of the size that another receives")?;
+                if SETTINGS.is_dry {
+                    continue;
                 }
+                let sender = &mut self.cards[cards[receive.peer]];
+                let mut bytes = sender.memory.read(send.address, send.bytes)?;
+                if receive.peer == 0 && SETTINGS.corrupts("sums") {
+                    bytes.fill(0);
+                }
+                arrivals.push((cards[part.rank], receive.address, bytes));
             }
-            bytes.extend(&sum.to_le_bytes()[4 - size..]);
         }
-        let mut receivers = cards
-            .iter()
-            .zip(parts)
-            .filter_map(|(card, part)| Some((*card, part.to?)));
-        receivers.try_for_each(|(card, to)| self.cards[card].memory.write(to, &bytes))
+        let mut arrivals = arrivals.into_iter();
+        arrivals.try_for_each(|(card, to, bytes)| self.cards[card].memory.write(to, &bytes))
     }
 }
 

@@ -8,24 +8,20 @@ use crate::cuda::check::{catch_kernel_panic, compare};
 use crate::cuda::{self, Error, GpuStepInputs, GpuStepRunner, HostStepInputs};
 use crate::{startup, values};
 
-/// The shapes of the checked all-reduces. NCCL has different protocols for small and large ones.
-const ALL_REDUCE_CHECK_SHAPES: [[usize; 2]; 2] = [[1, 7], [2, 1 << 18]];
+/// The shapes of a small and a large all-reduce. NCCL connects the ranks for each kind of call at its first use.
+const ALL_REDUCE_CHECK_SHAPES: [[usize; 2]; 2] = [[1, 7], [3, 100_001]];
 
 /// The all-reduces whose memory is measured. The driver counts in units of 2 MiB.
 const NCCL_GRAPH_MEMORY_PROBE_ALL_REDUCES: u64 = 64;
+
+/// Those are small, and make one call of NCCL. A large one makes two.
+const MAX_CALLS_PER_ALL_REDUCE: u64 = 2;
 
 /// No NCCL takes more for a call in a graph. Anything beyond was taken by another process on the GPU.
 const MAX_NCCL_GRAPH_OVERHEAD_BYTES: u64 = 3 << 20;
 
 /// Fails unless all ranks all-reduce and gather correctly.
 pub fn check_collectives(communicators: &[NcclCommunicator]) -> Result<(), Error> {
-    let action = format!(
-        "{} between {} cards",
-        startup::ALL_REDUCE_CHECK_STAGE_NAME,
-        communicators.len()
-    );
-    let _step = startup::begin_stage(communicators[0].gpu().device_name, &action);
-    on_each_rank(communicators, NcclCommunicator::init_collectives)?;
     for shape in ALL_REDUCE_CHECK_SHAPES {
         let results = on_each_rank(communicators, |communicator| {
             communicator.check_shape(shape)
@@ -112,7 +108,7 @@ impl NcclCommunicator {
         let bytes_each = used_bytes[2]
             .saturating_sub(used_bytes[1])
             .div_ceil(NCCL_GRAPH_MEMORY_PROBE_ALL_REDUCES);
-        Some(bytes_each.min(MAX_NCCL_GRAPH_OVERHEAD_BYTES * self.rounds().count() as u64))
+        Some(bytes_each.min(MAX_NCCL_GRAPH_OVERHEAD_BYTES) * MAX_CALLS_PER_ALL_REDUCE)
     }
 
     /// Captures, replays and checks a graph with one or more all-reduces and a gather. Its token is the number to
@@ -130,8 +126,8 @@ impl NcclCommunicator {
         };
         let mut step_runner = GpuStepRunner::with_graphs(gpu, limits, Some(self));
         step_runner.run_with_inputs(&inputs, true, &mut |gpu_inputs: &GpuStepInputs| {
-            let copy = self.cast_and_add(&gpu_inputs.tokens, None, shape, [DType::F32; 2]);
-            let sum = self.all_reduce_as(DType::F32, gpu.wrap(copy, shape), None);
+            let token = gpu.wrap(gpu_inputs.tokens.clone(), shape);
+            let sum = self.all_reduce_as(DType::F32, token, None);
             for _ in 0..extra_all_reduces {
                 self.all_reduce_as(DType::F32, gpu.zeros(shape), None);
             }

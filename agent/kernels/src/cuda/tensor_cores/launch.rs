@@ -1,29 +1,17 @@
-//! Compiles CUDA C++ with NVRTC, and launches it on CubeCL's stream, in order with CubeCL's own work.
-//!
-//! A launch keeps CubeCL's books as one of its own would: a captured graph holds on to the buffers, and a refusal marks
-//! the outputs and is logged. That relies on CubeCL's internals, which is why its version is pinned.
+//! Compiles CUDA C++ with NVRTC, and launches it through the driver.
 
 use std::ffi::{CStr, CString, c_void};
 
 use anyhow::{Context, bail};
-use cubecl::device_handle::DeviceHandle;
-use cubecl::prelude::KernelId;
-use cubecl::server::{BufferBinding, ServerError};
-use cubecl_cuda::CudaRuntime;
-use cubecl_environment::backtrace::BackTrace;
-use cubecl_environment::stream::StreamId;
-use cubecl_server::stream::{ExecuteScope, WriteScoped};
 use cudarc::driver::sys::{self, CUfunction_attribute, CUresult};
 use cudarc::driver::{DriverError, result};
 use cudarc::nvrtc;
 use izar_common::blob::hash;
 
 use super::{CudaKernel, KernelLaunch};
-use crate::cuda::gpu::{Gpu, GpuBuffer};
-use crate::cuda::{compiled, driver};
+use crate::cuda::gpu::Gpu;
+use crate::cuda::{compiled, driver, stream};
 use crate::gpu_counters;
-
-type CudaServer = <CudaRuntime as cubecl::__private::Runtime>::Server;
 
 /// A kernel in a GPU's context. Its module is never unloaded.
 #[derive(Debug, Clone, Copy)]
@@ -62,14 +50,6 @@ impl LoadedFunction {
 /// # Safety
 /// See [`CudaKernel::launch`].
 pub(super) unsafe fn submit(gpu: &Gpu, function: LoadedFunction, launch: KernelLaunch<'_>) {
-    let bind = |buffer: &Option<&GpuBuffer>| buffer.map(|buffer| buffer.handle.clone().binding());
-    let buffers: Vec<_> = launch
-        .inputs
-        .iter()
-        .chain(launch.outputs)
-        .map(bind)
-        .collect();
-    let input_count = launch.inputs.len();
     let call = DriverCall {
         function,
         grid: launch.grid,
@@ -79,25 +59,10 @@ pub(super) unsafe fn submit(gpu: &Gpu, function: LoadedFunction, launch: KernelL
             && gpu.library.tiles.dependent_launch
             && driver::supports_dependent_launch(),
     };
-    let stream_id = StreamId::current();
     gpu_counters::record_launch(function.name);
-    DeviceHandle::<CudaServer>::new(gpu.client.service_id().device).submit(move |server| {
-        let (inputs, outputs) = buffers.split_at(input_count);
-        let mut written = server.write_set();
-        written.extend(outputs.iter().flatten().cloned());
-        let id = KernelId::new::<LoadedFunction>();
-        let scope =
-            ExecuteScope::launching(server, id, stream_id, inputs.iter().flatten(), written);
-        // The scope deals with a failure.
-        let _ = scope.execute(|server| {
-            let (stream, pointers) = resolve(server, stream_id, &buffers)?;
-            // SAFETY: the caller's.
-            unsafe { call.launch(stream, pointers) }.map_err(|error| ServerError::Generic {
-                reason: format!("the launch of {} failed: {error:?}", function.name),
-                backtrace: BackTrace::capture(),
-            })
-        });
-    });
+    // SAFETY: the caller's.
+    let call = move |stream, pointers| unsafe { call.launch(stream, pointers) };
+    stream::submit(gpu, function.name, launch.inputs, launch.outputs, call);
 }
 
 /// A launch without its buffers.
@@ -149,31 +114,6 @@ impl DriverCall {
         }
         .result()
     }
-}
-
-/// Returns the stream and the addresses of the buffers. A graph that is being captured keeps them where they are.
-fn resolve(
-    server: &mut CudaServer,
-    stream_id: StreamId,
-    buffers: &[Option<BufferBinding>],
-) -> Result<(sys::CUstream, Vec<u64>), ServerError> {
-    let mut streams = server
-        .write_streams()
-        .resolve(stream_id, buffers.iter().flatten())?;
-    let mut pointers = vec![0; buffers.len()];
-    for (pointer, buffer) in pointers.iter_mut().zip(buffers) {
-        let Some(buffer) = buffer else { continue };
-        let location = buffer.memory.descriptor().location();
-        streams.current().capturing.touch(buffer.stream, location);
-        let memory = &mut streams.get(&buffer.stream).memory_management_gpu;
-        let resource = memory.get_resource(
-            buffer.memory.clone(),
-            buffer.offset_start,
-            buffer.offset_end,
-        )?;
-        *pointer = resource.ptr;
-    }
-    Ok((streams.current().sys, pointers))
 }
 
 /// Returns the cubin and the PTX.

@@ -71,7 +71,7 @@ export! {
     // CubeCL looks for nodes that allocate, which cannot be recorded here.
     fn cuGraphGetNodes(_, _graph: usize, _nodes: usize, count: Out<usize>) { count.write(0) }
     fn cuGraphInstantiateWithFlags(mut server, out: Out<usize>, graph: usize) {
-        let work = server.graphs[graph].iter().filter(|(_, node)| matches!(node, Node::Launch(_) | Node::Sum(_)));
+        let work = server.graphs[graph].iter().filter(|(_, node)| matches!(node, Node::Launch(_) | Node::Collective(_)));
         let bytes = work.count() * NODE_BYTES;
         take(&mut server, bytes)?;
         out.write(graph)
@@ -89,7 +89,7 @@ export! {
                 Node::Mark => continue,
                 Node::Wait(mark) => Work::Wait(positions[mark]),
                 Node::Launch(launch) => Work::Launch(launch),
-                Node::Sum(part) => Work::Sum(Part { is_replayed: true, ..part }),
+                Node::Collective(part) => Work::Collective(Part { is_replayed: true, ..part }),
             };
             submit(&mut server, stream, work)?
         }
@@ -112,7 +112,7 @@ fn is_joined(graph: &[(usize, Node)], origin: usize) -> bool {
     let mut last_work = HashMap::new();
     for (index, (stream, node)) in graph.iter().enumerate() {
         match node {
-            Node::Launch(_) | Node::Sum(_) if *stream != origin => {
+            Node::Launch(_) | Node::Collective(_) if *stream != origin => {
                 last_work.insert(*stream, index);
             }
             Node::Wait(mark) if *stream == origin => {
