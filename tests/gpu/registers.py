@@ -4,8 +4,8 @@
 
 The engine runs every family and format on a simulated card, so these are the very kernels that it would launch, Burn's
 among them. The probe adds the tiles of large batches.
-Kernels that differ only in their sizes share a line, with the largest figures. Fails if one spills, or has too many
-registers for its threads.
+Kernels that differ only in their sizes share a line, with the largest figures. Fails if one has too many
+registers for its threads, or spills. A kernel for tensor cores may spill outside of its main loop.
 """
 
 import collections
@@ -15,9 +15,10 @@ import subprocess
 import sys
 import tempfile
 
-from cards import GOLDEN, NVIDIA, PROGRAMS, Simulated, llama_7b
+from cards import GOLDEN, NVIDIA, PROGRAMS, WORK, Simulated, llama_7b
 
 REGISTERS_PER_BLOCK = 65536
+NVDISASM = WORK / "nvdisasm/nvidia/cu13/bin/nvdisasm"
 SMALL = "--prompt 27 --tokens 2 --batch 1 --max-context 32"
 
 
@@ -30,8 +31,16 @@ def runs():
         yield GOLDEN / name, f"--quant native {SMALL}"
 
 
+def spills_only_outside_main_loop(cubin):
+    """The main loop is the shortest one that uses the tensor cores."""
+    code = subprocess.run([NVDISASM, "-c", cubin], check=True, capture_output=True, text=True).stdout
+    loops = [code[code.index(f"\n{jump[1]}:") : jump.end()] for jump in re.finditer(r"BRA.*\((\.L_x_\d+)\)", code)]
+    main_loop = min((loop for loop in loops if "MMA" in loop), key=len, default=None)
+    return main_loop is not None and not re.search(r"\b(LDL|STL)\b", main_loop)
+
+
 def figures(arch):
-    """Returns for each kernel's name its variants: registers, bytes spilled, bytes of shared memory, threads."""
+    """Returns for each kernel's name its variants: registers, bytes spilled, bytes of shared memory, and if it is sound."""
     kernels = collections.defaultdict(list)
     with tempfile.TemporaryDirectory() as folder:
         server = Simulated(folder, f"card:{arch}:81920")
@@ -43,13 +52,16 @@ def figures(arch):
         texts = {(server.folder / f"{module}.ptx").read_text(): launch for module, launch in launches.items()}
         for text, (threads, shared) in texts.items():
             (server.folder / "one.ptx").write_text(text)
+            cubin = server.folder / "one.cubin"
             target = re.search(r"\.target (\w+)", text)[1]
-            line = [NVIDIA / "cuda_nvcc/bin/ptxas", "-v", f"-arch={target}", "-o", "/dev/null", server.folder / "one.ptx"]
+            line = [NVIDIA / "cuda_nvcc/bin/ptxas", "-v", f"-arch={target}", "-o", cubin, server.folder / "one.ptx"]
             said = subprocess.run(line, check=True, capture_output=True, text=True).stderr
             total = lambda pattern: sum(map(int, re.findall(pattern, said)))
             name = re.search(r"\.entry (\w+?)_(?:[a-z]_|entry|[0-9a-f]{8})", text)[1]
             shared = int(shared) + total(r"(\d+) bytes smem")
-            kernels[name].append((total(r"Used (\d+) registers"), total(r"(\d+) bytes spill"), shared, int(threads)))
+            registers, spilled = total(r"Used (\d+) registers"), total(r"(\d+) bytes spill")
+            is_sound = registers * int(threads) <= REGISTERS_PER_BLOCK and (not spilled or spills_only_outside_main_loop(cubin))
+            kernels[name].append((registers, spilled, shared, is_sound))
     return kernels
 
 
@@ -62,7 +74,7 @@ def main():
             for name, variants in sorted(kernels.items()):
                 registers, spilled, shared, _ = map(max, zip(*variants))
                 print(f"{name:<28}{len(variants):>8}{registers:>11}{spilled:>9}{shared:>8}")
-                if spilled or any(variant[0] * variant[3] > REGISTERS_PER_BLOCK for variant in variants):
+                if not all(is_sound for *_, is_sound in variants):
                     wrong.append(f"{name} on sm_{arch}")
     if wrong:
         sys.exit(f"these kernels spill or cannot be launched: {', '.join(wrong)}")

@@ -140,9 +140,9 @@ class Workers(Case):
 
 
 class Probes(Case):
-    def check_sound_card(self, card):
+    def check_sound_card(self, card, **variables):
         """Returns the PTX of all kernels."""
-        said = self.passes("--cache-type", "bf16", simulate=("--report", self.folder), FAKE_CARDS=card)
+        said = self.passes("--cache-type", "bf16", simulate=("--report", self.folder), FAKE_CARDS=card, **variables)
         print(f"\n{said}")
         self.assertRegex(said, f"{card.split(':')[0]}.*driver for CUDA 12.9, NVRTC 12.9, NCCL 2")
         products = (f"products in {encoding}" for encoding in ("bf16", "FP4", "AWQ"))
@@ -153,8 +153,12 @@ class Probes(Case):
     def test_a_sound_a100_passes_with_timings(self):
         self.assertFalse(any("wgmma.mma_async" in module for module in self.check_sound_card("A100:80:81920")))
 
-    def test_a_sound_h200_passes_with_wgmma(self):
-        modules = [module for module in self.check_sound_card("H200:90:81920") if "wgmma.mma_async" in module]
+    def test_a_sound_h200_passes(self):
+        self.assertFalse(any("wgmma.mma_async" in module for module in self.check_sound_card("H200:90:81920")))
+
+    def test_the_tiles_with_wgmma_pass_too(self):
+        compiled = self.check_sound_card("H200:90:81920", IZAR_KERNELS=str(pathlib.Path(__file__).with_name("wgmma")))
+        modules = [module for module in compiled if "wgmma.mma_async" in module]
         names = {re.search(r"\.entry (\w+)_", module)[1] for module in modules}
         self.assertEqual(names, {"matmul", "flash_attend"})
 

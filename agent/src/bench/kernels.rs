@@ -9,7 +9,7 @@ use izar_kernels::cuda::{self, kernel_bench};
 
 #[derive(Debug, Clone, Args)]
 pub struct KernelBenchArgs {
-    /// Folders with .cu files or a tiles.toml, which replace those of the same name
+    /// Folders with .cu files, which replace those of the same name, or a tiles.toml with the keys to change
     variants: Vec<PathBuf>,
     /// The GPU
     #[arg(long, default_value = "cuda:0")]

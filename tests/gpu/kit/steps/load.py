@@ -126,6 +126,8 @@ class Load:
         plan = servers[0]["layouts"][0]
         cache_mib = int(re.findall(r"sized the cache.* bytes=(\d+)", self.cluster.log())[-1]) // MIB
         planned = {part: plan[f"{part}_bytes"] // MIB for part in ("weight", "step", "cache")}
+        # A layer's cache has a largest size, so a plan may not fill the GPU.
+        planned["cache"] = min(planned["cache"], int(self.model.cache_bytes(plan["cache_tokens"])) // MIB)
         total_mib, free_mib = self.memory_mib()
         difference = (cache_mib - planned["cache"]) / total_mib
         self.section.check(

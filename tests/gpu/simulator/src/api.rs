@@ -122,7 +122,9 @@ fn submit(server: &mut Server, stream: usize, work: Work) -> Status {
         (Some(graph), Work::Launch(launch)) => {
             server.graphs[graph].push((stream, Node::Launch(launch)))
         }
-        (Some(graph), Work::Collective(part)) => server.graphs[graph].push((stream, Node::Collective(part))),
+        (Some(graph), Work::Collective(part)) => {
+            server.graphs[graph].push((stream, Node::Collective(part)))
+        }
         (Some(_), _) => return Err(CAPTURING),
         (None, work) => {
             if let Work::Collective(part) = &work {

@@ -66,17 +66,19 @@ impl KernelLibrary {
         Ok(library)
     }
 
-    /// The files that are in `folder` replace the program's own.
+    /// The `.cu` files in `folder` replace the program's own, and so do the keys of its `tiles.toml`.
     pub fn new(hardware: GpuHardware, folder: Option<&Path>) -> anyhow::Result<Self> {
         let built_in = SOURCE_FILES.iter();
         let mut files: HashMap<_, _> = built_in
             .map(|(name, text)| (*name, Cow::from(*text)))
             .collect();
+        let built_in_tiles = files["tiles.toml"].clone();
         if let Some(folder) = folder {
             replace_files(&mut files, folder)
                 .with_context(|| format!("read the kernels in {}", folder.display()))?;
         }
-        let tiles: TilesFile = toml::from_str(&files["tiles.toml"]).context("read tiles.toml")?;
+        let tiles =
+            TilesFile::parse(&built_in_tiles, &files["tiles.toml"]).context("read tiles.toml")?;
         Ok(Self {
             hardware,
             tiles: match hardware.architecture {

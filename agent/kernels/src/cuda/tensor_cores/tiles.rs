@@ -4,12 +4,31 @@
 //! [`crate::GPU_KERNELS_VERSION`].
 
 use serde::Deserialize;
+use toml::{Table, Value};
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TilesFile {
     pub hopper: Tiles,
     pub ampere: Tiles,
+}
+
+impl TilesFile {
+    /// Reads `base`, with the keys of `changes` in place of its own.
+    pub fn parse(base: &str, changes: &str) -> Result<Self, toml::de::Error> {
+        let mut table = toml::from_str(base)?;
+        merge(&mut table, toml::from_str(changes)?);
+        table.try_into()
+    }
+}
+
+fn merge(base: &mut Table, changes: Table) {
+    for (key, change) in changes {
+        match (base.get_mut(&key), change) {
+            (Some(Value::Table(base)), Value::Table(changes)) => merge(base, changes),
+            (_, change) => drop(base.insert(key, change)),
+        }
+    }
 }
 
 /// The tiles for one generation of GPUs.
