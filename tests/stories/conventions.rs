@@ -277,7 +277,13 @@ fn each_library_has_one_home() {
             ],
         ),
         ("ppp", &["controller/api/src/listener/proxy_header"]),
-        ("toml", &["common/src/config"]),
+        (
+            "toml",
+            &[
+                "common/src/config",
+                "agent/kernels/src/cuda/tensor_cores/tiles",
+            ],
+        ),
         ("systemd_journal_logger", &["common/src/logging"]),
         ("sd_notify", &["common/src/service"]),
         ("listenfd", &["common/src/service"]),

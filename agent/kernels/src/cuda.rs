@@ -115,12 +115,12 @@ pub use {
 /// Without GPUs, no tokens are ever pending.
 #[cfg(not(feature = "gpu"))]
 #[derive(Debug, Clone)]
-pub enum PendingTokens {}
+pub struct PendingTokens(std::convert::Infallible);
 
 #[cfg(not(feature = "gpu"))]
 impl PendingTokens {
     pub fn select(&self, _indexes: &[usize]) -> Self {
-        match *self {}
+        match self.0 {}
     }
 }
 

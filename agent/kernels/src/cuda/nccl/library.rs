@@ -46,7 +46,7 @@ impl NcclHandle {
                 Ok(Self(handle.assume_init() as usize))
             }
         };
-        let (sender, results) = std::sync::mpsc::channel();
+        let (sender, results) = std::sync::mpsc::sync_channel(gpus.len());
         for (gpu, rank) in gpus.iter().cloned().zip(0..) {
             let sender = sender.clone();
             std::thread::spawn(move || sender.send((rank, gpu.run_on_gpu_thread(|| join(rank)))));
