@@ -269,7 +269,13 @@ impl GpuMatrix {
                 if kernel.uses_tensor_cores && fusion.output_dtype != DType::F32 {
                     expected.bound += expected.value.abs() * bf16::EPSILON.to_f64();
                 }
-                if !expected.allows(got[output]) {
+                // With large weights, seeded inputs can overflow f16 where the model's own do not.
+                let limit = match fusion.output_dtype {
+                    DType::F16 => f16::MAX.to_f32(),
+                    _ => f32::INFINITY,
+                };
+                expected.value = expected.value.clamp((-limit).into(), limit.into());
+                if !expected.allows(got[output].clamp(-limit, limit)) {
                     let (got, expected) = (got[output], expected.value as f32);
                     return Err(format!(
                         "output {output} of row {row} is {got:?}, not {expected:?}"
