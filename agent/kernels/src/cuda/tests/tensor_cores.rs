@@ -167,15 +167,15 @@ fn one_block_for_all_splits_gives_the_same_bits_as_a_block_for_each() {
 
 #[test]
 fn a_batch_with_both_whole_and_split_columns_gives_the_bits_of_a_single_row() {
-    // Three columns with two splits. For 54 tiles, two of the columns are whole.
-    let shape @ [outputs, inputs] = [2 * 128 + 3, 512];
-    let rows = 54 * 128 - 5;
+    // On an A100 or an H200, one wave of columns is whole, and the rest has two splits.
+    let shape @ [outputs, inputs] = [132 * 128 + 3, 512];
+    let rows = 20;
     let (_turn, ops) = gpu(true);
     let linear = coded(&ops, WeightEncoding::Bf16, shape);
     let x = matrix(&ops, [rows, inputs], 2);
     let residual = matrix(&ops, [rows, outputs], 3);
     let all = values(linear.forward_add_residual(x.clone(), residual.clone()));
-    for row in [0, 1000, rows - 1] {
+    for row in [0, rows - 1] {
         let own = |all: &Tensor<2>| all.clone().slice(s![row..row + 1, ..]);
         let alone = linear.forward_add_residual(own(&x), own(&residual));
         assert_eq!(values(alone), all[row * outputs..][..outputs]);
