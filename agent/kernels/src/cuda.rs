@@ -115,7 +115,7 @@ pub use {
 /// Without GPUs, no tokens are ever pending.
 #[cfg(not(feature = "gpu"))]
 #[derive(Debug, Clone)]
-pub struct PendingTokens(std::convert::Infallible);
+pub struct PendingTokens(pub(crate) std::convert::Infallible);
 
 #[cfg(not(feature = "gpu"))]
 impl PendingTokens {

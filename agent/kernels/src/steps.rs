@@ -57,7 +57,7 @@ impl DeviceStepRunner {
         #[cfg(feature = "gpu")]
         self.on_gpu().feed_tokens(tokens);
         #[cfg(not(feature = "gpu"))]
-        match tokens {}
+        match tokens.0 {}
     }
 
     /// The runner of a GPU, for a model with inputs of its own.
