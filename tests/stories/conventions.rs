@@ -345,7 +345,14 @@ fn each_library_has_one_home() {
         ("cubecl", &["agent/kernels/src/cuda"]),
         ("cubecl_cpp", &["agent/kernels/src/cuda/nvidia"]),
         ("pliron", &["agent/kernels/src/cuda/nvidia"]),
-        ("cubecl_environment", &["agent/kernels/src/cuda/compiled"]),
+        (
+            "cubecl_environment",
+            &[
+                "agent/kernels/src/cuda/compiled",
+                "agent/kernels/src/cuda/stream",
+            ],
+        ),
+        ("cubecl_server", &["agent/kernels/src/cuda/stream"]),
         ("cubecl_cuda", &["agent/kernels/src/cuda"]),
         ("cudarc", &["agent/kernels/src/cuda"]),
         ("nvml_wrapper", &["agent/src/gpu/nvml"]),
