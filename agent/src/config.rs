@@ -74,8 +74,6 @@ pub struct Config {
 /// How the agent stops.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Stop")]
-#[schemars(rename = "Stop")]
 pub struct ShutdownSettings {
     /// How many milliseconds running answers get to finish when the agent stops. After that they
     /// continue on another agent, or wait for one. Default 10,000, at most 170,000 (the unit's
@@ -94,8 +92,6 @@ const MAX_SHUTDOWN_DRAIN_MS: u64 = 170_000;
 /// How workers compute, unless the deployment says otherwise.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Engine")]
-#[schemars(rename = "Engine")]
 pub struct EngineSettings {
     /// Threads per worker. With the default, 0, a worker uses all physical cores, and shares them while others
     /// are busy. At most 1024.
@@ -118,7 +114,6 @@ pub struct EngineSettings {
 /// A list of CPUs without duplicates, in the order given.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
-#[schemars(rename = "Cpus")]
 pub struct CpuList(pub Vec<u32>);
 
 /// The highest CPU number that Linux accepts in an affinity call.
@@ -153,8 +148,6 @@ impl TryFrom<String> for CpuList {
 /// What is logged.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Log")]
-#[schemars(rename = "Log")]
 pub struct LogSettings {
     /// `error`, `warn`, `info` (default), `debug` or `trace`; workers log at the same level.
     pub level: Option<String>,

@@ -64,7 +64,6 @@ pub const REPAIR_HELPER_SOCKET: &str = "/run/izar/gpu.sock";
 /// Which workers a GPU's health affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "Guards")]
 pub enum GpuFaultWorkerScope {
     /// The workers that compute on it.
     #[default]
@@ -76,8 +75,6 @@ pub enum GpuFaultWorkerScope {
 /// The `[gpu]` section of the agent's configuration.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct GpuSettings {
     /// The path of NVML. Default: the system's `libnvidia-ml.so.1`. Without it the server counts as
     /// one without GPUs.

@@ -242,7 +242,6 @@ pub enum OutputGrammar {
     JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "common.chat.Class")]
 pub enum PriorityClass {
     /// A payment may depend on it: it overtakes all others, which pause while it is computed. For
     /// short prompts and answers.
@@ -438,7 +437,6 @@ pub const MAX_SEALED_REQUEST_BYTES: usize = 64 << 10;
 /// Why an answer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.chat.Finish")]
 pub enum FinishReason {
     /// The model ended it, or a stop string occurred.
     Stop,

@@ -38,7 +38,6 @@ pub struct DraftModel {
 
 /// Counts proposed tokens.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.draft.Drafted")]
 pub struct DraftTokenCounts {
     /// They became part of the answer.
     pub accepted: u32,

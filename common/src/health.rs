@@ -16,7 +16,6 @@ pub mod gpu_settings;
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema,
 )]
-#[schemars(rename = "common.health.Generation")]
 pub struct AssignmentGeneration {
     #[serde(rename = "incarnation")]
     pub life_number: u64,
@@ -26,7 +25,6 @@ pub struct AssignmentGeneration {
 /// Where a worker is in its life cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.health.WorkerState")]
 pub enum WorkerState {
     /// Its model's files are being fetched.
     Fetching,
@@ -41,7 +39,6 @@ pub enum WorkerState {
 
 /// A worker's current load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.health.Load")]
 pub struct WorkerLoad {
     /// Sequences in the batch, and jobs waiting for a place in it.
     pub running: u32,
@@ -61,7 +58,6 @@ impl WorkerLoad {
 
 /// One worker as its agent sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.health.WorkerReport")]
 pub struct WorkerReport {
     pub worker: WorkerId,
     pub deployment: DeploymentId,
@@ -93,7 +89,6 @@ impl WorkerReport {
 /// What an agent reports about its machine: problems that an operator must solve before they stop
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.health.Machine")]
 pub struct MachineStatus {
     /// When the first of the certificates in use expires, Unix seconds.
     pub certificate_expires: i64,

@@ -124,39 +124,29 @@ macro_rules! names {
 names! {
     check_name:
     /// One deployment of Izar: one private CA, one set of sites.
-    #[schemars(rename = "common.id.ClusterId")]
     ClusterId;
     /// A location with its own Raft group.
-    #[schemars(rename = "common.id.SiteId")]
     SiteId;
     /// A controller or an agent.
-    #[schemars(rename = "common.id.NodeId")]
     NodeId;
     /// An organisation or department whose data is kept apart.
-    #[schemars(rename = "common.id.TenantId")]
     TenantId;
     /// A part of a tenant that has keys, scopes and quotas.
-    #[schemars(rename = "common.id.ProjectId")]
     ProjectId;
     /// Names a key without revealing it.
-    #[schemars(rename = "common.id.KeyId")]
     ApiKeyId;
     /// A legal hold on the audit trail.
-    #[schemars(rename = "common.id.HoldId")]
     LegalHoldId;
     /// A GPU, by the identity that its driver reports, in lower case: `gpu-8a5b…`. It stays the
     /// same if the GPU moves to another slot.
-    #[schemars(rename = "common.id.GpuId")]
     GpuId;
 }
 
 names! {
     check_model_name:
     /// A model that is served under a name.
-    #[schemars(rename = "common.id.DeploymentId")]
     DeploymentId;
     /// One replica of a deployment on an agent, `<deployment>.<number>`.
-    #[schemars(rename = "common.id.WorkerId")]
     WorkerId;
 }
 
@@ -437,7 +427,6 @@ impl<'de> Deserialize<'de> for NumericsId {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "common.id.Role")]
 pub enum NodeRole {
     Controller,
     Agent,

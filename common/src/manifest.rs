@@ -33,7 +33,6 @@ pub struct ManifestFileEntry {
 /// The format of a model's files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.manifest.Kind")]
 pub enum ModelFormat {
     /// No weights: deterministic words for tests and benchmarks. Times are in microseconds.
     Echo {

@@ -27,8 +27,6 @@ const MAX_REPORTED_SCRUB_ERRORS: usize = 20;
 /// The table `[scrub]` of both daemons.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct DiskScrubSettings {
     /// Seconds from the end of one pass to the next. Default 86,400, at least 1.
     pub pause_s: NonZeroU32,
@@ -39,7 +37,6 @@ pub struct DiskScrubSettings {
 /// The result of the last pass. Fields may be added.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(rename = "common.scrub.Report")]
 pub struct ScrubReport {
     pub models_folder: PathBuf,
     /// In Unix milliseconds; `None` until the first pass has ended.

@@ -161,7 +161,6 @@ pub struct HmacPepper {
 /// Which pepper was used for something, relative to the current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "common.seal.Under")]
 pub enum PepperRotationSlot {
     Current,
     Next,

@@ -390,7 +390,6 @@ pub fn https_client_config(ca: &Path) -> anyhow::Result<Arc<ClientConfig>> {
 /// The oldest version of TLS that an outside service may use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(try_from = "serde_json::Value")]
-#[schemars(rename = "MinVersion")]
 pub enum MinTlsVersion {
     /// Only with ECDHE, and AES-GCM or ChaCha20-Poly1305.
     Tls12,

@@ -22,8 +22,6 @@ pub struct GpuErrorRateThreshold {
 /// The configurable limits, `[gpu.limits]`. [`Limits::check`] has the range of each field.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Limits")]
-#[schemars(rename = "Limits")]
 pub struct GpuHealthLimits {
     /// Corrected (single-bit) errors of the memory within an hour. Default: 10.
     pub corrected_per_hour: u64,

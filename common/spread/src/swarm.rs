@@ -35,8 +35,6 @@ const MAX_CONCURRENT_FILE_DOWNLOADS: usize = 3;
 /// How agents pass model files on to each other.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct SpreadSettings {
     /// Whether this agent exchanges model files with other agents. Default true. If not, it fetches
     /// them only from controllers.

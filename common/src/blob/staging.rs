@@ -26,7 +26,6 @@ const BLOB_COPY_FSYNC_INTERVAL_BYTES: u64 = if cfg!(test) { 1000 } else { 64 << 
 
 /// An import's progress, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.blob.staging.Progress")]
 pub struct ImportProgress {
     pub done: u64,
     pub total: u64,

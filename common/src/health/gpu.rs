@@ -36,7 +36,6 @@ pub fn truncate_reason(mut text: String) -> String {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.health.gpu.State")]
 pub enum GpuState {
     /// It has not been read yet.
     Unknown,
@@ -107,7 +106,6 @@ impl fmt::Display for GpuState {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.health.gpu.Repair")]
 pub enum RequiredGpuRepair {
     None,
     /// Reset the GPU.
@@ -132,7 +130,6 @@ impl fmt::Display for RequiredGpuRepair {
 /// What happens if a GPU is not healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.health.gpu.Mode")]
 pub enum UnhealthyGpuPolicy {
     /// It is only reported.
     Observe,
@@ -148,7 +145,6 @@ pub enum UnhealthyGpuPolicy {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "common.health.gpu.Action")]
 pub enum GpuRepairAction {
     /// Reset each of the GPUs.
     Reset,
@@ -238,7 +234,6 @@ pub struct GpuRepairReport {
 
 /// The state and readings of one GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.health.gpu.View")]
 pub struct GpuStatus {
     pub id: GpuId,
     /// Its number on the server, as in `nvidia-smi`.
@@ -349,7 +344,6 @@ impl ServerGpuHealth {
 /// A restriction on a GPU that controllers remember and include in each assignment, so that it
 /// outlives the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.health.gpu.Hold")]
 pub struct GpuHealthHold {
     pub gpu: GpuId,
     /// Whether only an operator can lift it. Otherwise, a restart of the server also does.

@@ -18,7 +18,6 @@ pub struct AuditKey {
 
 /// An Ed25519 signature as its two halves, R and S.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.seal.audit.Signature")]
 pub struct AuditSignature([Hash; 2]);
 
 impl AuditKey {

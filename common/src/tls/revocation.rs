@@ -22,7 +22,6 @@ use crate::tasks::spawn_blocking;
 
 /// Revokes all certificates that a node had before its current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.tls.revoked.Revocation")]
 pub struct Revocation {
     pub role: NodeRole,
     pub node: NodeId,

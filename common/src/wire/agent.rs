@@ -114,7 +114,6 @@ pub struct ThreadAllotmentsByWorker {
 
 /// The threads that compute for a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Threads")]
 pub struct WorkerThreadAllotment {
     pub count: u32,
     /// It uses fewer while other workers of its agent are busy.
@@ -448,7 +447,6 @@ macro_rules! words {
 /// The device that runs a model: `cpu`, or `cuda:0` for the first NVIDIA card that the worker sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
-#[schemars(rename = "common.wire.agent.Device")]
 pub enum ComputeDevice {
     Cpu,
     Cuda(u16),
@@ -515,7 +513,6 @@ pub struct UnknownOptionValue {
 
 words! {
     /// Format of weights in memory. Smaller formats are faster and less exact.
-    #[schemars(rename = "common.wire.agent.Quant")]
     WeightQuantization {
         F32 = "f32",
         F16 = "f16",
@@ -549,7 +546,6 @@ words! {
 words! {
     /// Precision of activations for integer weights. 16 bits nearly halve the speed
     /// of large batches, hardly slow down a single stream, and leave a negligible error.
-    #[schemars(rename = "common.wire.agent.Activations")]
     ActivationPrecision {
         /// 8 bits.
         Auto = "auto",
@@ -559,7 +555,6 @@ words! {
 }
 words! {
     /// The kernels that compute a model.
-    #[schemars(rename = "common.wire.agent.Kernels")]
     KernelBackend {
         /// The fastest kernels that the processor supports.
         Auto = "auto",
@@ -574,7 +569,6 @@ words! {
 }
 words! {
     /// Format of cached keys and values.
-    #[schemars(rename = "common.wire.agent.CacheType")]
     KvCacheDtype {
         F16 = "f16",
         F32 = "f32",

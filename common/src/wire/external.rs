@@ -24,7 +24,6 @@ pub const PORTS_PER_REPLICA: u16 = 16;
 /// The command line and the HTTP API that an engine has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "common.wire.external.Kind")]
 pub enum ExternalEngineKind {
     Vllm,
     Sglang,
@@ -40,7 +39,6 @@ pub struct ExternalEngineOffers {
 
 /// One engine of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.wire.external.Offer")]
 pub struct ExternalEngineOffer {
     pub kind: ExternalEngineKind,
     /// It is a server that Izar does not start.
@@ -55,7 +53,6 @@ pub struct ExternalEngineOffer {
 
 /// The engine of a deployment or a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.wire.external.External")]
 pub struct ExternalEngineSpec {
     pub name: String,
     pub kind: ExternalEngineKind,
@@ -71,7 +68,6 @@ pub struct ExternalEngineSpec {
 
 /// A replica on several servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "common.wire.external.Group")]
 pub struct MultiNodeGroup {
     /// Where the first server, which gets the jobs, waits for the others.
     pub head: SocketAddr,

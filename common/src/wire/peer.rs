@@ -199,7 +199,6 @@ pub struct ControllerAddressList {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "common.wire.peer.Presence")]
 pub enum ControllerLifecycle {
     Serves,
     /// It is draining: clients are asked to move to other controllers.

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 /// An identified caller.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.access.Administrator")]
 pub struct AdminIdentity {
     /// As in audit records.
     pub name: String,
@@ -19,7 +18,6 @@ pub struct AdminIdentity {
 
 /// `GET /v1/separation`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.access.Separation")]
 pub struct DutySeparationStatus {
     pub enabled: bool,
     /// Active keys that have both a role and access to their project's data.
@@ -28,14 +26,12 @@ pub struct DutySeparationStatus {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin_types.access.Revoke")]
 pub struct Revoke {
     /// The node's newest certificate, in PEM. All older ones are revoked.
     pub newest: String,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.access.Revocations")]
 pub struct RevokedCertificates {
     pub revocations: Vec<Revocation>,
 }

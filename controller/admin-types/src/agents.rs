@@ -12,7 +12,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.agents.AgentDetail")]
 pub struct AgentDetail {
     pub agent: NodeId,
     pub connected: bool,
@@ -50,13 +49,11 @@ pub struct AgentDetail {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.agents.Agents")]
 pub struct AgentList {
     pub agents: Vec<AgentDetail>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.agents.AgentSummary")]
 pub struct AgentSummary {
     pub agent: NodeId,
     pub connected: bool,

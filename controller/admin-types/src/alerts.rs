@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "admin_types.alerts.Severity")]
 pub enum AlertSeverity {
     Critical,
     Warning,
@@ -26,7 +25,6 @@ impl AlertSeverity {
 
 /// `GET /v1/alerts`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.alerts.Listing")]
 pub struct AlertListing {
     /// The most urgent first.
     pub alerts: Vec<AlertView>,
@@ -38,7 +36,6 @@ pub struct AlertListing {
 
 /// An alert and its state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.alerts.AlertView")]
 pub struct AlertView {
     #[serde(flatten)]
     pub name: AlertId,
@@ -56,7 +53,6 @@ pub struct AlertView {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "admin_types.alerts.Status")]
 pub enum AlertStatus {
     Firing,
     /// It fires, but nobody is notified.
@@ -79,7 +75,6 @@ impl AlertStatus {
 
 /// An element of `GET /v1/alerts/rules`. Texts are in English and in Chinese.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.alerts.RuleView")]
 pub struct AlertRuleView {
     pub name: String,
     pub severity: AlertSeverity,
@@ -91,7 +86,6 @@ pub struct AlertRuleView {
 
 /// An element of `POST /v1/alerts/test`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.alerts.Tested")]
 pub struct AlertReceiverTestResult {
     pub receiver: String,
     pub error: Option<String>,

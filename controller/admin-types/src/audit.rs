@@ -18,7 +18,6 @@ use serde_json::value::RawValue;
 
 /// A page of acts.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.audit.Acts")]
 pub struct AdminActPage {
     pub acts: Vec<AdminActRecord>,
     /// The value of `before` for the next page, if there may be one.
@@ -27,7 +26,6 @@ pub struct AdminActPage {
 
 /// An act with the number and the time of its record.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.audit.Line")]
 pub struct AdminActRecord {
     pub seq: u64,
     pub at_ms: u64,
@@ -39,14 +37,12 @@ pub const MAX_AUDIT_PAGE_RECORDS: u32 = 1_000;
 
 /// `GET /v1/audit/holds`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.audit.Holds")]
 pub struct LegalHoldList {
     pub holds: Vec<LegalHold>,
 }
 
 /// Matching records, in the order in which they were found.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.search.Page")]
 pub struct AuditSearchPage {
     pub records: Vec<AuditSearchEntry>,
     /// Whether the page is full, so that more may follow after its last record.
@@ -57,7 +53,6 @@ pub struct AuditSearchPage {
 
 /// A record, with the fields that people look at first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.search.Entry")]
 pub struct AuditSearchEntry {
     pub position: AuditTrailPosition,
     pub at_ms: u64,
@@ -95,7 +90,6 @@ pub struct AuditSearchEntry {
 
 /// What was asked and answered in a turn.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.texts.Texts")]
 pub struct AuditedTurnTexts {
     /// The request's body.
     pub request: String,

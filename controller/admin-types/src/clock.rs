@@ -8,7 +8,6 @@ pub const MAX_COUNTED_CONVERSATIONS: usize = 100_000;
 
 /// `GET /v1/clock`, and the answer to a confirmation.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.clock.Clock")]
 pub struct RetentionClockStatus {
     /// Whether data ages by the clocks. Otherwise it ages by elapsed time only.
     pub confirmed: bool,

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// `GET /v1/controllers`, and the answer to each change. Listing also works without a quorum.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.controllers.ControllerList")]
 pub struct ControllerList {
     /// The controller that answers.
     pub node: NodeId,
@@ -21,7 +20,6 @@ pub struct ControllerList {
 
 /// One controller.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.controllers.ControllerView")]
 pub struct ControllerView {
     pub node: NodeId,
     /// Its number in Raft.

@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.ModelView")]
 pub struct ModelView {
     pub revision: Hash,
     pub name: String,
@@ -46,14 +45,12 @@ pub struct ModelView {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.Models")]
 pub struct ModelList {
     pub models: Vec<ModelView>,
 }
 
 /// A pull that can receive bytes.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.import.pulls.Begun")]
 pub struct ModelPullUploadSession {
     pub id: Hash,
     /// How many bytes of each file are here.
@@ -62,7 +59,6 @@ pub struct ModelPullUploadSession {
 
 /// `POST /v1/prune`: what was deleted.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.Pruned")]
 pub struct ModelPruneResult {
     /// What interrupted imports had left on this controller.
     pub controller_bytes: u64,
@@ -75,7 +71,6 @@ pub struct ModelPruneResult {
 
 /// What one agent has deleted.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.PrunedAgent")]
 pub struct AgentFilePruneResult {
     pub agent: NodeId,
     pub freed_bytes: u64,
@@ -85,7 +80,6 @@ pub struct AgentFilePruneResult {
 
 /// A deployment: its settings, and the state of each replica.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.DeploymentView")]
 pub struct DeploymentView {
     pub name: DeploymentId,
     pub revision: Hash,
@@ -151,7 +145,6 @@ pub struct DeploymentView {
 
 /// A saved change whose workers cannot start.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "FailedChange")]
 pub struct FailedDeploymentChange {
     pub reason: String,
     /// The previous workers were started again. Only deploying again makes another attempt.
@@ -160,7 +153,6 @@ pub struct FailedDeploymentChange {
 
 /// How a deployment follows the load of this site.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "ScalingView")]
 pub struct AutoscalingView {
     /// The number of replicas that it should have now.
     pub replicas: u32,
@@ -172,7 +164,6 @@ pub struct AutoscalingView {
 /// A deployment's sampling defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "text.bundle.Defaults")]
 pub struct SamplingDefaultsView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub temperature: Option<f32>,
@@ -188,7 +179,6 @@ pub struct SamplingDefaultsView {
 
 /// The answer to a change: the deployment, and what has changed.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.Deployed")]
 pub struct DeployResult {
     #[serde(flatten)]
     pub deployment: DeploymentView,
@@ -219,7 +209,6 @@ pub struct DeploymentPlan {
 /// The parts of a replica, in an order to deploy: a number, or `auto` for the fewest cards that fit, evenly if possible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", expecting = "expected a number or auto")]
-#[schemars(rename = "admin_types.deployments.Split")]
 pub enum ReplicaSplitSetting {
     Auto,
     #[serde(untagged)]
@@ -242,7 +231,6 @@ impl std::str::FromStr for ReplicaSplitSetting {
 
 /// A changed setting.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.Change")]
 pub struct SettingChange {
     pub setting: String,
     pub from: Value,
@@ -250,14 +238,12 @@ pub struct SettingChange {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.Deployments")]
 pub struct DeploymentList {
     pub deployments: Vec<DeploymentView>,
 }
 
 /// A replica of a deployment, from the plan and its agent's report.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.deployments.ReplicaView")]
 pub struct ReplicaView {
     pub worker: WorkerId,
     pub agent: NodeId,
@@ -292,7 +278,6 @@ pub struct ReplicaView {
 /// The state of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "admin_types.deployments.ReplicaState")]
 pub enum ReplicaState {
     /// Placed on a connected agent that has not reported it yet.
     Assigned,

@@ -17,14 +17,12 @@ const EXAMPLE_PSEUDONYM_TAG: u64 = 12_345_678_901;
 
 /// `GET /v1/filters`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.filters.Filters")]
 pub struct WordListSummaries {
     pub filters: Vec<WordListSummary>,
 }
 
 /// A list without its terms.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.filters.Summary")]
 pub struct WordListSummary {
     pub project: ProjectId,
     pub version: Hash,
@@ -36,7 +34,6 @@ pub struct WordListSummary {
 
 /// What a list does to a text, as a prompt or as an answer.
 #[derive(Debug, Serialize, JsonSchema)]
-#[schemars(rename = "admin_types.filters.Trial")]
 pub struct WordListTestResult {
     /// A masked number has stars here, also where a model gets a label.
     pub passed: String,

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// `GET /v1/gpus`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.gpus.Gpus")]
 pub struct GpuListing {
     /// Sorted by agent, then by index.
     pub gpus: Vec<GpuListingRow>,
@@ -23,7 +22,6 @@ pub struct GpuListing {
 
 /// One GPU, as its agent reports it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.gpus.Gpu")]
 pub struct GpuListingRow {
     pub agent: NodeId,
     #[serde(flatten)]
@@ -34,7 +32,6 @@ pub struct GpuListingRow {
 
 /// A server with GPUs.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.gpus.Server")]
 pub struct GpuServerStatus {
     pub agent: NodeId,
     pub connected: bool,
@@ -47,7 +44,6 @@ pub struct GpuServerStatus {
 
 /// The released GPU, and why it was held.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.gpus.Released")]
 pub struct ReleasedGpu {
     pub agent: NodeId,
     pub gpu: GpuId,

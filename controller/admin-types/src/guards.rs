@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 /// `GET /v1/guards`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Guards")]
 pub struct GuardListing {
     /// The services in this controller's settings.
     pub services: Vec<String>,
@@ -46,7 +45,6 @@ pub struct TestGuard {
 
 /// What a guard makes of a text.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "GuardTrial")]
 pub struct GuardTestResult {
     /// `passed`, `flagged` (it intervened without a change), `changed` or `blocked`.
     pub verdict: String,

@@ -35,7 +35,6 @@ pub struct TrafficReport {
 
 /// The requests that arrived in one step.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Step")]
 pub struct TrafficIntervalStats {
     /// Its beginning.
     pub at_ms: u64,
@@ -45,7 +44,6 @@ pub struct TrafficIntervalStats {
 
 /// The requests of one model or project.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Share")]
 pub struct TrafficBreakdownRow {
     /// `None` for requests that were refused before it was known.
     pub name: Option<String>,
@@ -55,7 +53,6 @@ pub struct TrafficBreakdownRow {
 
 /// What happened to some requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Figures")]
 pub struct TrafficStats {
     /// Including those that were refused or failed.
     pub requests: u64,
@@ -87,7 +84,6 @@ pub struct TrafficStats {
 
 /// `GET /v1/changes`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Changes")]
 pub struct ServingChangeList {
     /// Newest first.
     pub changes: Vec<ServingChange>,
@@ -111,7 +107,6 @@ pub struct ServingChange {
 /// What was changed. An alias counts as a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "ChangeKind")]
 pub enum ServingChangeTargetKind {
     Deployment,
     Route,

@@ -6,7 +6,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.knowledge.Bases")]
 pub struct KnowledgeBaseList {
     pub bases: Vec<KnowledgeBaseView>,
     /// The projects with a base whose settings cannot be read now, such as while their KMS is down.
@@ -14,7 +13,6 @@ pub struct KnowledgeBaseList {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.knowledge.Base")]
 pub struct KnowledgeBaseView {
     pub project: ProjectId,
     pub id: String,

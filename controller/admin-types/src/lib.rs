@@ -72,7 +72,6 @@ pub use requests::{
 
 /// `GET /v1/status`. Also works without a quorum; then `leader` is null.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Status")]
 pub struct ControllerStatus {
     pub node: NodeId,
     pub version: String,
@@ -149,7 +148,6 @@ pub struct ControllerStatus {
 
 /// How this controller's answer cache was used since its start.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "inference.cache_use.CacheUse")]
 pub struct AnswerCacheStats {
     pub hits: u64,
     pub misses: u64,
@@ -159,7 +157,6 @@ pub struct AnswerCacheStats {
 
 /// How far another member has got with copying the state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.SendingState")]
 pub struct SnapshotTransferProgress {
     pub to: NodeId,
     pub bytes: u64,
@@ -167,14 +164,12 @@ pub struct SnapshotTransferProgress {
 
 /// `GET /v1/peers`: the current answers of the other controllers.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Peers")]
 pub struct PeerControllerList {
     pub peers: Vec<PeerControllerStatus>,
 }
 
 /// Another controller. Fields are `None` if it did not answer, or is too old for this question.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.peers.Peer")]
 pub struct PeerControllerStatus {
     pub node: NodeId,
     pub version: Option<String>,
@@ -187,7 +182,6 @@ pub struct PeerControllerStatus {
 
 /// `POST /v1/drain` and `POST /v1/undrain`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Drain")]
 pub struct ControllerDrainStatus {
     pub node: NodeId,
     pub draining: bool,
@@ -197,7 +191,6 @@ pub struct ControllerDrainStatus {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Member")]
 pub struct RaftMemberView {
     pub node: NodeId,
     pub address: String,
@@ -208,7 +201,6 @@ pub struct RaftMemberView {
 
 /// A member that cannot be reached.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Away")]
 pub struct UnreachableMember {
     pub node: NodeId,
     pub for_ms: u64,
@@ -216,14 +208,12 @@ pub struct UnreachableMember {
 
 /// The addresses of this controller's API.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Api")]
 pub struct ApiEndpoints {
     pub endpoint: String,
     pub plaintext_endpoint: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.DeploymentSummary")]
 pub struct DeploymentSummary {
     pub name: DeploymentId,
     pub revision: Hash,
@@ -243,7 +233,6 @@ impl DeploymentSummary {
 
 /// A key, without its secret.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.KeyView")]
 pub struct ApiKeyView {
     pub id: ApiKeyId,
     pub project: ProjectId,
@@ -272,7 +261,6 @@ pub struct ApiKeyView {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Keys")]
 pub struct ApiKeyList {
     pub keys: Vec<ApiKeyView>,
     /// Whether the previous pepper is still accepted.
@@ -281,7 +269,6 @@ pub struct ApiKeyList {
 
 /// The answer to creating or rotating a key, the only one that contains a secret.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.CreatedKey")]
 pub struct CreatedApiKey {
     /// The bearer key, or the secret key of a pair.
     pub key: String,
@@ -290,13 +277,11 @@ pub struct CreatedApiKey {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Tenants")]
 pub struct TenantList {
     pub tenants: Vec<WithDisplayName<Tenant>>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Projects")]
 pub struct ProjectList {
     pub projects: Vec<WithDisplayName<Project>>,
 }
@@ -314,7 +299,6 @@ pub struct WithDisplayName<T> {
 
 /// `GET /v1/usage`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Usage")]
 pub struct UsageReport {
     pub usage: Vec<UsageLine>,
     /// The tenant of each project, removed ones included.
@@ -333,7 +317,6 @@ pub struct UsageReport {
 
 /// `GET /v1/quotas`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Quotas")]
 pub struct QuotaList {
     pub quotas: Vec<DailyQuotaUsage>,
 }
@@ -341,7 +324,6 @@ pub struct QuotaList {
 /// What an erasure deleted, or would.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(rename = "admin_types.DeletedContexts")]
 pub struct ErasureSummary {
     pub contexts: usize,
     pub dry_run: bool,
@@ -392,7 +374,6 @@ impl ApiKeyView {
 
 /// `GET /v1/level`. What it says about other controllers can be a few seconds old.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.Level")]
 pub struct FeatureLevelStatus {
     /// The level of this site. Programs that do not know it refuse to start.
     pub level: u16,

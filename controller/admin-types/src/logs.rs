@@ -5,13 +5,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.logs.Logs")]
 pub struct WorkerLogList {
     pub workers: Vec<WorkerLog>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.logs.WorkerLog")]
 pub struct WorkerLog {
     pub worker: WorkerId,
     pub agent: NodeId,
@@ -23,7 +21,6 @@ pub struct WorkerLog {
 
 /// An agent's part of a support bundle.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "AgentSupport")]
 pub struct AgentSupportBundle {
     /// Also some that were removed after they had failed.
     pub workers: Vec<WorkerLog>,

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// What a controller says about its master keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.rotation.rules.KeyReport")]
 pub struct MasterKeyReport {
     pub held: HeldMasterKeyIds,
     /// Counts the steps that its site has taken.
@@ -21,7 +20,6 @@ pub struct MasterKeyReport {
 
 /// How far a controller has moved its data to the new key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.rotation.rules.Resealing")]
 pub struct ResealingProgress {
     pub pass: ResealingStage,
     /// Texts on this controller.
@@ -41,7 +39,6 @@ pub struct ResealingProgress {
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "cluster.rotation.rules.Pass")]
 pub enum ResealingStage {
     #[default]
     First,
@@ -52,7 +49,6 @@ pub enum ResealingStage {
 
 /// A controller of either site.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.rotation.rules.Holder")]
 pub struct ControllerMasterKeyStatus {
     pub site: SiteId,
     pub node: NodeId,
@@ -62,7 +58,6 @@ pub struct ControllerMasterKeyStatus {
 
 /// How far the replacement of the master key is, at both sites.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.rotation.rules.Replacement")]
 pub struct MasterKeyRotationStatus {
     /// The key that the answering controller seals with.
     pub current: String,
@@ -75,7 +70,6 @@ pub struct MasterKeyRotationStatus {
 /// The steps of a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "cluster.rotation.rules.KeyStage")]
 pub enum MasterKeyRotationStage {
     /// There is only one key.
     Idle,

@@ -13,7 +13,6 @@ use crate::{ReplicaState, TurnView};
 
 /// The site as one controller sees it. Times are Unix milliseconds.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.Overview")]
 pub struct DashboardOverview {
     pub now_ms: u64,
     pub cluster: ClusterId,
@@ -58,7 +57,6 @@ pub struct TableRowsWithTotal<T> {
 
 /// The site's traffic in one interval.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.Point")]
 pub struct TrafficPoint {
     pub at_ms: u64,
     /// Answers, errors and generated tokens per second.
@@ -77,7 +75,6 @@ pub struct TrafficPoint {
 
 /// For each kind of thing: how many are fine, and how many there are or should be.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.Counts")]
 pub struct HealthyAndTotalCounts {
     pub agents: [usize; 2],
     pub workers: [usize; 2],
@@ -85,7 +82,6 @@ pub struct HealthyAndTotalCounts {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.ControllerRow")]
 pub struct ControllerRow {
     pub node: NodeId,
     /// `leader`, `follower`, `draining` or `unreachable`.
@@ -95,7 +91,6 @@ pub struct ControllerRow {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.DeploymentRow")]
 pub struct DeploymentRow {
     pub name: DeploymentId,
     /// Of its model, such as `deepseek_v3` or `bert`.
@@ -113,7 +108,6 @@ pub struct DeploymentRow {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.WorkerRow")]
 pub struct WorkerRow {
     pub worker: WorkerId,
     pub agent: NodeId,
@@ -125,7 +119,6 @@ pub struct WorkerRow {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.AgentRow")]
 pub struct AgentRow {
     pub agent: NodeId,
     /// As in `izar agents list`.
@@ -142,7 +135,6 @@ pub struct AgentRow {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.GpuRow")]
 pub struct GpuRow {
     pub agent: NodeId,
     pub index: u32,
@@ -156,7 +148,6 @@ pub struct GpuRow {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.overview.UsageRow")]
 pub struct UsageRow {
     pub project: ProjectId,
     pub tenant: TenantId,

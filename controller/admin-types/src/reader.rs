@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// What a reader process can do on this server, and what it is kept from doing.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "documents.reader.Status")]
 pub struct DocumentReaderStatus {
     pub confinement: SandboxRestrictions,
     pub libreoffice: bool,
@@ -13,7 +12,6 @@ pub struct DocumentReaderStatus {
 
 /// Which restrictions took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "documents.reader.confine.Confinement")]
 pub struct SandboxRestrictions {
     pub seccomp: bool,
     pub landlock: bool,

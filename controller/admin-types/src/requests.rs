@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 use crate::trace::RequestTrace;
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.requests.Requests")]
 pub struct RunningTurnList {
     /// Oldest first
     pub requests: Vec<RunningTurnView>,
@@ -20,7 +19,6 @@ pub struct RunningTurnList {
 
 /// A running turn, as `izar requests list` shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "inference.running.Running")]
 pub struct RunningTurnView {
     pub turn: TurnId,
     pub key: ApiKeyId,
@@ -42,7 +40,6 @@ pub struct RunningTurnView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
-#[schemars(rename = "inference.running.Stage")]
 pub enum TurnStage {
     /// It is being recorded, and its jobs are being placed.
     Opening,
@@ -57,7 +54,6 @@ pub enum TurnStage {
 
 /// `GET /v1/requests/{id}`: the record of a request, and what each controller knows about it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.requests.Explained")]
 pub struct TurnExplanation {
     pub turn: TurnId,
     /// `None` if the request was refused, or if its record has expired.
@@ -72,7 +68,6 @@ pub struct TurnExplanation {
 
 /// What happened to a request on one controller.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.requests.Story")]
 pub struct ControllerRequestTrace {
     pub node: NodeId,
     #[serde(flatten)]
@@ -81,7 +76,6 @@ pub struct ControllerRequestTrace {
 
 /// The record of a request.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.requests.TurnView")]
 pub struct TurnView {
     pub turn: TurnId,
     pub project: ProjectId,
@@ -124,7 +118,6 @@ pub struct TurnView {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.requests.Turns")]
 pub struct TurnList {
     /// Newest first
     pub turns: Vec<TurnView>,

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 /// The models behind a name.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct SetRoute")]
-#[schemars(rename = "SetRoute")]
 pub struct SetRouteRequest {
     pub targets: Vec<RouteTarget>,
     pub fallbacks: Vec<DeploymentId>,
@@ -33,7 +31,6 @@ pub struct SetWeights {
 
 /// A route or an alias.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "RouteInfo")]
 pub struct RouteView {
     pub name: DeploymentId,
     pub is_alias: bool,
@@ -62,7 +59,6 @@ pub struct RouteTraffic {
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "ProviderInfo")]
 pub struct ProviderView {
     pub name: String,
     /// Absent if this controller's settings lack the provider.
@@ -89,7 +85,6 @@ pub struct TestProvider {
 
 /// What a controller has found by sending fixed questions to a hosted model.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "ProviderTrial")]
 pub struct ProviderTestResult {
     pub model: DeploymentId,
     /// Whether it answers plain chats. If not, the last check says why.
@@ -106,7 +101,6 @@ pub struct ProviderCheck {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "ProviderProject")]
 pub struct ProviderPermission {
     pub project: ProjectId,
     pub documents: bool,
@@ -114,8 +108,6 @@ pub struct ProviderPermission {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct AllowProvider")]
-#[schemars(rename = "AllowProvider")]
 pub struct AllowProviderRequest {
     /// Passages of knowledge bases, stored history, images and attachments may leave too.
     pub documents: bool,

@@ -13,7 +13,6 @@ pub const MAX_DRILL_DURATION_S: u64 = 60;
 
 /// `GET /v1/sites`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.sites.Overview")]
 pub struct SitesOverview {
     pub site: SiteId,
     pub partner: Option<PartnerSiteReport>,
@@ -31,7 +30,6 @@ pub struct SitesOverview {
 
 /// This site's view of its partner.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.sites.report.Report")]
 pub struct PartnerSiteReport {
     pub site: SiteId,
     /// A controller with a quorum answers, and the two sites have recognized each other.
@@ -59,7 +57,6 @@ pub struct PartnerSiteReport {
 
 /// The result of comparing digests, in buckets.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.sites.report.Comparison")]
 pub struct SiteDigestComparison {
     pub differing: usize,
     /// Not compared, because rows are in flight.
@@ -68,7 +65,6 @@ pub struct SiteDigestComparison {
 
 /// `GET /v1/sites/audit`: the audit records in one segment, with their checksums verified.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.sites.Page")]
 pub struct SiteAuditSegmentPage {
     pub runs: Vec<AuditRecordRun>,
     /// The value of `from` for the next page, if there is one.
@@ -83,7 +79,6 @@ pub struct SiteAuditSegmentPage {
 
 /// Consecutive records of one trail.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.sites.Run")]
 pub struct AuditRecordRun {
     /// The life that wrote them, if they are copies; `None` for this site's own.
     pub life: Option<String>,

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 /// `GET /v1/backup/segments`: the file names of this controller's sealed audit segments.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.storage.Names")]
 pub struct AuditSegmentNames {
     pub names: Vec<String>,
 }
@@ -18,7 +17,6 @@ pub struct AuditSegmentNames {
 /// `POST /v1/backup`: the client has stored a backup of this controller.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin_types.storage.Kept")]
 pub struct Kept {
     pub taken_ms: u64,
     pub applied: u64,
@@ -30,7 +28,6 @@ pub struct Kept {
 
 /// `GET /v1/objects`: the object store, as one controller sees it.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.storage.ObjectStore")]
 pub struct ObjectStoreStatus {
     /// Its bucket and prefix, if one is configured.
     pub url: Option<String>,
@@ -56,8 +53,6 @@ pub struct ObjectStoreStatus {
 /// `POST /v1/objects/adopt`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin_types.storage.Adoption")]
-#[serde(expecting = "struct Adoption")]
 pub struct RestoreObjectAdoptionRequest {
     /// Folders that the store lacks are gone for good.
     #[serde(default)]
@@ -66,7 +61,6 @@ pub struct RestoreObjectAdoptionRequest {
 
 /// What was emptied.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.storage.Cleared")]
 pub struct AnswerCacheClearResult {
     /// `None` means all tenants.
     pub tenant: Option<TenantId>,
@@ -76,7 +70,6 @@ pub struct AnswerCacheClearResult {
 
 /// The result of a restore.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.storage.Imported")]
 pub struct TenantRestoreResult {
     /// Turns of the backup that can be read now.
     pub restored: usize,
@@ -89,7 +82,6 @@ pub struct TenantRestoreResult {
 
 /// What a restore did with files, batches, knowledge bases, tuning jobs and adapters.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.storage.ImportedItems")]
 pub struct RestoredItemCounts {
     /// Those that exist now.
     pub restored: usize,
@@ -99,7 +91,6 @@ pub struct RestoredItemCounts {
 
 /// How far the latest erasure has got, and with it all earlier ones.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "admin_types.storage.Progress")]
 pub struct ErasureProgress {
     /// This controller can write to the storage of every tenant, and no damage there hides a text.
     pub storage_usable: bool,
@@ -117,7 +108,6 @@ pub struct ErasureProgress {
 /// `GET /v1/damage`: what is damaged or missing on a node now.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-#[schemars(rename = "consensus.scrub.Damage")]
 pub struct DataDamageReport {
     pub scrub: ScrubReport,
     /// Files that are kept although they are damaged.
@@ -128,7 +118,6 @@ pub struct DataDamageReport {
 
 /// What the controller knows about a backup that it has sent.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "consensus.backup.coverage.Sent")]
 pub struct SentBackupReport {
     #[serde(flatten)]
     pub coverage: BackupGaps,
@@ -141,7 +130,6 @@ pub struct SentBackupReport {
 
 /// What is not in a backup, in phrases for operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "consensus.backup.coverage.Coverage")]
 pub struct BackupGaps {
     /// What it is meant to hold. Any of this makes it incomplete.
     pub missing: Vec<String>,

@@ -13,7 +13,6 @@ pub const MAX_REQUEST_TRACE_EVENTS: usize = 64;
 
 /// Everything that happened to one request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "inference.trace.Trace")]
 pub struct RequestTrace {
     pub turn: TurnId,
     pub key: ApiKeyId,
@@ -35,7 +34,6 @@ pub struct RequestTrace {
 
 /// Something that happened to a request, in milliseconds after it started on this controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "inference.trace.Event")]
 pub struct TraceEvent {
     pub at_ms: u64,
     #[serde(flatten)]
@@ -44,7 +42,6 @@ pub struct TraceEvent {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "what", rename_all = "snake_case")]
-#[schemars(rename = "inference.trace.EventKind")]
 pub enum TraceEventKind {
     /// The client resumed its stream, or repeated its request.
     Resumed,
@@ -87,7 +84,6 @@ pub enum TraceEventKind {
 
 /// Why this worker was chosen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.routing.Decision")]
 pub struct RoutingDecision {
     /// Tokens that were already known: the prompt, and the delivered part of the answer.
     #[serde(rename = "tokens")]
@@ -102,7 +98,6 @@ pub struct RoutingDecision {
 
 /// The properties of a worker that matter for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.routing.Candidate")]
 pub struct RoutingCandidate {
     pub worker: WorkerId,
     /// Known tokens that are in its cache.

@@ -9,7 +9,6 @@ use serde_json::Value;
 
 /// A page of a user's stored turns, by conversation, oldest first.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "UserTurns")]
 pub struct UserTurnPage {
     pub turns: Vec<ExportedUserTurn>,
     /// The value of `after` for the next page, if there may be one.
@@ -18,7 +17,6 @@ pub struct UserTurnPage {
 
 /// What was said in one turn, followed by the answer.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "UserTurn")]
 pub struct ExportedUserTurn {
     pub context: String,
     pub request: TurnId,
@@ -33,7 +31,6 @@ pub struct ExportedUserTurn {
 
 /// What the erasure of a user deleted at this site, or would.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "ErasedUser")]
 pub struct UserErasureSummary {
     /// The conversations with turns of the user, and the user's unanswered background requests.
     pub contexts: usize,

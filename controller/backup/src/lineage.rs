@@ -13,7 +13,6 @@ use super::{BackupHeader, SiteBackupLineage};
 
 /// `GET /v1/backup/history`: what a site knows about its past.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "consensus.backup.lineage.Lineage")]
 pub struct SiteLineage {
     pub cluster: ClusterId,
     pub site: SiteId,
@@ -25,7 +24,6 @@ pub struct SiteLineage {
 
 /// The backups that a site's audit trail mentions.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "consensus.backup.lineage.Recorded")]
 pub struct BackupsInAuditTrail {
     /// The file names of those that it made.
     pub names: BTreeSet<String>,

@@ -21,8 +21,6 @@ const MAX_ALERT_FIRE_OR_RESOLVE_DELAY_S: u64 = 7 * 86_400;
 /// Rules and receivers. Without receivers, alerts are only listed.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct AlertSettings {
     /// The language of notifications: `en` (default) or `zh-CN`.
     pub language: NotificationLanguage,
@@ -42,7 +40,6 @@ pub struct AlertSettings {
 
 /// An index into the texts of a rule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
-#[schemars(rename = "Language")]
 pub enum NotificationLanguage {
     #[default]
     #[serde(rename = "en")]

@@ -20,8 +20,6 @@ const CREDENTIAL_HEADERS: [&str; 7] = [
 /// The `[audit]` table of the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct AuditSettings {
     /// How many days to keep records. They are deleted within eight more days. Default 200, at
     /// least 90. Must be the same on all controllers.

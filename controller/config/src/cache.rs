@@ -17,8 +17,6 @@ const MAX_ANSWER_CACHE_TTL_S: u64 = 30 * 86_400;
 /// The table `[cache]`. Each project decides whether it uses the cache.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct AnswerCacheSettings {
     /// Memory for answers, in MiB. Default 64; with 0, only Redis keeps them.
     pub memory_mib: u32,

@@ -9,8 +9,6 @@ use crate::api::check_origin;
 /// `[console]` in the configuration.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Settings")]
-#[schemars(rename = "Settings")]
 pub struct ConsoleSettings {
     /// The origins at which browsers reach the site's controllers, such as `https://c1.example.org:8443`.
     /// If its controller fails, an open page moves to another one. Default: none.

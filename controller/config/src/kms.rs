@@ -27,7 +27,6 @@ pub struct Settings {
 /// How the KMS wraps a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[schemars(rename = "Mechanism")]
 pub enum KeyWrapMechanism {
     /// `CKM_AES_GCM`.
     #[default]

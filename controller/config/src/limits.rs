@@ -8,8 +8,6 @@ use serde::{Deserialize, Serialize};
 /// The `[limits]` of a controller's configuration. Nothing may be 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Limits")]
-#[schemars(rename = "Limits")]
 pub struct ApiLimits {
     /// Open connections of the API; further ones are closed at once. Default 8192. A low hard
     /// limit of open files allows fewer.

@@ -6,8 +6,6 @@ use serde::Deserialize;
 /// Log settings.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Log")]
-#[schemars(rename = "Log")]
 pub struct LogSettings {
     /// `error`, `warn`, `info` (default), `debug` or `trace`.
     pub level: Option<String>,

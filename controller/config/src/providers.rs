@@ -61,7 +61,6 @@ pub struct Settings {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "Flavor")]
 pub enum ProviderFlavor {
     Deepseek,
     Openai,

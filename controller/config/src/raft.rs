@@ -10,8 +10,6 @@ pub const DEFAULT_RAFT_LOG_RETENTION_BYTES: u64 = 1 << 30;
 /// Timing and log size of Raft.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct RaftTimes")]
-#[schemars(rename = "RaftTimes")]
 pub struct RaftSettings {
     /// Length of a tick in milliseconds. Default 20, from 5 to 1000.
     pub tick_ms: u64,

@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 /// are never replicated.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[serde(expecting = "struct Secrets")]
-#[schemars(rename = "Secrets")]
 pub struct SecretFiles {
     /// The key for hashing API keys. Default: the systemd credential `pepper`.
     #[schemars(extend("format" = "path"))]
@@ -39,7 +37,6 @@ pub struct SecretFiles {
 
 /// The master keys in a controller's configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.rotation.rules.Held")]
 pub struct HeldMasterKeyIds {
     pub current: String,
     pub next: Option<String>,

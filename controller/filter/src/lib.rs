@@ -40,7 +40,6 @@ pub use text_filter::{
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "filter.Verdict")]
 pub enum FilterVerdict {
     /// The term is only counted.
     Flag,
@@ -84,7 +83,6 @@ pub struct WordListCategory {
 
 /// How often the terms of a category were found. Records never say which terms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "filter.Hit")]
 pub struct CategoryHitCount {
     pub category: String,
     pub verdict: FilterVerdict,

@@ -11,7 +11,6 @@ pub const CHECKSUMS_FILE: &str = "SHA256SUMS";
 
 /// A file in a model's folder.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "hub.sums.File")]
 pub struct File {
     pub path: ModelFilePath,
     pub bytes: u64,

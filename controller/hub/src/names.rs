@@ -36,7 +36,6 @@ pub struct HubModelRef {
 /// A relative path that cannot leave its folder.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
-#[schemars(rename = "hub.names.FilePath")]
 pub struct ModelFilePath(String);
 
 impl HubModelRef {

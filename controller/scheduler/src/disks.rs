@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// The disk on which one controller or agent keeps model files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.disks.Disk")]
 pub struct ModelDiskSpace {
     pub node: NodeId,
     pub role: NodeRole,
@@ -23,7 +22,6 @@ pub struct ModelDiskSpace {
 
 /// What a model needs of the site's disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.disks.Need")]
 pub struct DiskRequirement {
     /// Every controller, and every agent that runs the model, keeps a copy of its files.
     pub file_bytes: u64,

@@ -136,7 +136,6 @@ pub struct AuditTextEncryptionKey {
 
 /// Keeps records from expiring, and full texts from being erased.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.audit_orders.LegalHold")]
 pub struct LegalHold {
     pub name: LegalHoldId,
     pub reason: String,

@@ -59,7 +59,6 @@ pub struct Deployment {
 /// Which agents may run the workers of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "state.deployments.Constraints")]
 pub struct PlacementConstraints {
     /// Memory that a worker needs on its agent. 0: the size of the weights and of the cache,
     /// if it computes on a CPU.

@@ -23,7 +23,6 @@ pub const CONVERSATIONS_PER_PAGE: usize = if cfg!(test) { 4 } else { 1000 };
 
 /// One page of a project's conversations, oldest first.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.reports.ContextPage")]
 pub struct ConversationListPage {
     pub contexts: Vec<ConversationListEntry>,
     /// The value of `after` for the next page, if there may be one.
@@ -32,7 +31,6 @@ pub struct ConversationListPage {
 
 /// A conversation. Times are Unix milliseconds.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.reports.ContextLine")]
 pub struct ConversationListEntry {
     pub context_id: String,
     pub turns: usize,

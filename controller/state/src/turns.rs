@@ -82,7 +82,6 @@ pub struct TurnOpening {
 
 /// Where a request came from, and what the word filter and the cache did with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.turns.Details")]
 pub struct TurnRequestAuditDetails {
     /// The client's address. Behind a proxy that is not trusted, that is the proxy's.
     pub address: Option<IpAddr>,

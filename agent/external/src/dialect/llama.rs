@@ -25,7 +25,6 @@ pub struct LlamaCppDialect;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-#[serde(expecting = "struct Chunk")]
 struct LlamaStreamChunk {
     content: String,
     tokens: Vec<TokenId>,
@@ -37,7 +36,6 @@ struct LlamaStreamChunk {
 }
 
 #[derive(Deserialize)]
-#[serde(expecting = "struct Score")]
 struct LlamaTokenLogprob {
     id: TokenId,
     logprob: f32,
@@ -46,7 +44,6 @@ struct LlamaTokenLogprob {
 }
 
 #[derive(Deserialize)]
-#[serde(expecting = "struct Progress")]
 struct LlamaPromptProgress {
     total: usize,
     cache: u32,

@@ -24,7 +24,6 @@ pub struct SglangDialect;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-#[serde(expecting = "struct Chunk")]
 struct SglangStreamChunk {
     output_ids: Vec<TokenId>,
     meta_info: SglangChunkMetadata,
@@ -33,7 +32,6 @@ struct SglangStreamChunk {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-#[serde(expecting = "struct Meta")]
 struct SglangChunkMetadata {
     finish_reason: Value,
     prompt_tokens: Option<usize>,

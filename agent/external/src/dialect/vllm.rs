@@ -23,7 +23,6 @@ const VLLM_IMAGE_INPUT_ROUTE: &str = "/inference/v1/generate";
 pub struct VllmDialect;
 
 #[derive(Deserialize)]
-#[serde(expecting = "struct Chunk")]
 struct VllmStreamChunk {
     #[serde(default)]
     choices: Vec<VllmStreamChoice>,
@@ -33,7 +32,6 @@ struct VllmStreamChunk {
 }
 
 #[derive(Deserialize)]
-#[serde(expecting = "struct Choice")]
 struct VllmStreamChoice {
     prompt_token_ids: Option<Vec<IgnoredAny>>,
     token_ids: Option<Vec<TokenId>>,
@@ -43,7 +41,6 @@ struct VllmStreamChoice {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-#[serde(expecting = "struct Scores")]
 struct VllmLogprobs {
     /// Both are null for the first token of a prompt.
     token_logprobs: Vec<Option<f32>>,
@@ -53,7 +50,6 @@ struct VllmLogprobs {
 }
 
 #[derive(Deserialize)]
-#[serde(expecting = "struct Score")]
 struct VllmTokenLogprob {
     token_id: TokenId,
     logprob: f32,

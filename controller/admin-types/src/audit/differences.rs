@@ -14,7 +14,6 @@ const MAX_EXCERPT_CHARS: usize = 100;
 
 /// A field that has changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Difference")]
 pub struct AuditedFieldChange {
     /// Such as `engine.max_batch`; empty for the whole thing.
     pub field: String,

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 /// The output of `izar audit prove`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.proof.Proofs")]
 pub struct AuditProofBundle {
     pub public_key: Hash,
     pub proofs: Vec<InclusionProof>,
@@ -23,7 +22,6 @@ pub struct AuditProofBundle {
 
 /// Other keys that signed checkpoints, and the current key's signature of that list.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.proof.Endorsement")]
 pub struct EndorsedSignerList {
     pub signers: Vec<AuditCheckpointSignerKey>,
     pub signature: AuditSignature,
@@ -31,7 +29,6 @@ pub struct EndorsedSignerList {
 
 /// An inclusion proof (RFC 9162, section 2.1.3).
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.proof.Proof")]
 pub struct InclusionProof {
     /// The record's JSON as a string, so that reformatting the proof does not change it.
     pub record: String,
@@ -41,7 +38,6 @@ pub struct InclusionProof {
 
 /// A key that may have signed checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "cluster.audit.signers.Signer")]
 pub struct AuditCheckpointSignerKey {
     pub public_key: Hash,
     /// A replaced key signs nothing after these records. A site only knows the number in its own trail.

@@ -16,7 +16,6 @@ use crate::describe;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.agents.SetStanding")]
 pub struct SetStanding {
     /// `null` returns the agent to normal service.
     standing: Option<Standing>,

@@ -21,7 +21,6 @@ const MAX_ALERT_SILENCE_TEXT_BYTES: usize = 256;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.alerts.SetSilence")]
 pub(super) struct SetSilence {
     rule: String,
     /// Default: all subjects.
@@ -34,7 +33,6 @@ pub(super) struct SetSilence {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.alerts.EndSilence")]
 pub(super) struct EndSilence {
     rule: String,
     #[serde(default)]

@@ -79,7 +79,6 @@ pub(super) struct AuditDigestQuery {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.audit.PutHold")]
 pub(super) struct PutHold {
     reason: String,
     since: Option<String>,

@@ -26,7 +26,6 @@ const CLOCK_CONFIRMATION_TOLERANCE_MS: u64 = 10 * 60_000;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.clock.Confirm")]
 pub(super) struct Confirm {
     /// The present time with its offset, from a source other than the servers.
     time: String,

@@ -57,7 +57,6 @@ const MAX_CONSTRAINT_LABELS: usize = 32;
 /// Missing fields stay unchanged, or get their default in a new deployment.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.deploy.Deploy")]
 pub struct Deploy {
     name: Option<String>,
     /// A model or a revision; otherwise a deployment or its alias, which keeps its revision. The address of a model on
@@ -165,7 +164,6 @@ impl Deploy {
 /// The constraints to change.
 #[derive(Debug, Clone, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.deploy.SomeConstraints")]
 struct SomeConstraints {
     memory_bytes: Option<u64>,
     gpus: Option<u32>,
@@ -178,7 +176,6 @@ struct SomeConstraints {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.deploy.SetAlias")]
 pub struct SetAlias {
     deployment: DeploymentId,
 }

@@ -35,7 +35,6 @@ pub(super) type LatestModelDownloadWatch = watch::Sender<Option<ModelDownload>>;
 
 /// A download from a hub, and its progress in bytes.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
-#[schemars(rename = "admin.control.download.Download")]
 pub(super) struct ModelDownload {
     model: String,
     name: String,
@@ -49,7 +48,6 @@ pub(super) struct ModelDownload {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "admin.control.download.Stage")]
 enum DownloadStage {
     Fetching,
     /// The import hashes the files. It cannot be cancelled.
@@ -62,7 +60,6 @@ enum DownloadStage {
 /// The fields are the arguments of `izar models pull`.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.download.Order")]
 pub(super) struct Order {
     /// `OWNER/NAME`, or the address of the model's page on Hugging Face or ModelScope.
     model: String,

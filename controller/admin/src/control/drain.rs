@@ -15,8 +15,6 @@ use super::{ControlApi, ControlApiState, proposals};
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.drain.Order")]
-#[serde(expecting = "struct Order")]
 pub struct DrainControllerRequest {
     /// Drain even if no other controller serves clients.
     #[serde(default)]

@@ -23,14 +23,12 @@ const MAX_WORD_LIST_BODY_BYTES: usize = 8 * MAX_WORD_LIST_BYTES;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.filters.PutFilter")]
 pub(super) struct PutFilter {
     text: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.filters.TestFilter")]
 pub(super) struct TestFilter {
     list: String,
     text: String,

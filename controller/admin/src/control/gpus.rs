@@ -33,7 +33,6 @@ const GPU_HOLD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// `POST /v1/gpus/release`.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.gpus.Release")]
 pub struct Release {
     agent: NodeId,
     /// Index of the GPU on that agent, or its UUID.

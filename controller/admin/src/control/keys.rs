@@ -38,7 +38,6 @@ pub(super) const KEY_SECRET_RANDOM_CHARS: usize = 40;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.keys.CreateKey")]
 pub struct CreateKey {
     #[serde(default)]
     note: String,
@@ -58,7 +57,6 @@ pub struct CreateKey {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.keys.Approval")]
 pub struct Approval {
     /// As in a policy: null allows all.
     operations: serde_json::Value,
@@ -201,7 +199,6 @@ pub async fn set_policy(
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.keys.SetNote")]
 pub struct SetNote {
     note: String,
 }

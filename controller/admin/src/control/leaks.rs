@@ -24,7 +24,6 @@ const MAX_LEAKED_KEY_REPORT_BYTES: usize = 1 << 10;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.leaks.Leaked")]
 pub(super) struct Leaked {
     /// A bearer key, or a secret key of a pair.
     secret: String,

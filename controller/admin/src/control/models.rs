@@ -30,7 +30,6 @@ const MIN_REVISION_PREFIX_DIGITS: usize = 6;
 
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.models.Import")]
 pub(super) struct Import {
     name: String,
     path: Option<PathBuf>,
@@ -47,7 +46,6 @@ pub(super) struct Import {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.models.Echo")]
 struct Echo {
     first_token_us: u64,
     next_token_us: u64,

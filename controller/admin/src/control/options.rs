@@ -23,7 +23,6 @@ const MAX_AUTOSCALE_DELAY_S: u32 = 86_400;
 /// Missing fields stay unchanged.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.options.SetOptions")]
 pub struct SetOptions {
     /// 0 removes the limit.
     pub max_answer_tokens: Option<u32>,

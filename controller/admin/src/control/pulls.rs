@@ -23,7 +23,6 @@ const MAX_PULL_FILE_LIST_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.pulls.Begin")]
 pub struct Begin {
     /// The name that the import will have. It is checked now rather than hours later.
     name: String,

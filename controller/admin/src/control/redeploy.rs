@@ -24,7 +24,6 @@ const NESTED_DEPLOYMENT_SETTING_FIELDS: [&str; 2] = ["engine", "constraints"];
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.redeploy.Scale")]
 pub struct Scale {
     replicas: u32,
 }

@@ -32,7 +32,6 @@ const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.separation.Change")]
 pub(super) struct Change {
     enabled: bool,
 }

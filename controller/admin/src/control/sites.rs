@@ -33,7 +33,6 @@ pub(super) struct AuditSegmentQuery {
 
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.sites.StartDrill")]
 pub(super) struct StartDrill {
     fault: DrillFault,
     seconds: u32,

@@ -30,7 +30,6 @@ const MAX_CONVERSATION_RETENTION_HOURS: u32 = 87_600;
 // body quote the name of this type.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.tenants.PutTenant")]
 pub struct PutTenant {
     /// A name for people, in any script, of up to 100 characters. An empty one removes it.
     display_name: Option<String>,
@@ -48,7 +47,6 @@ pub struct PutTenant {
 /// Missing fields stay unchanged, or get their default in a new project.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "admin.control.tenants.PutProject")]
 pub struct PutProject {
     /// A name for people, in any script, of up to 100 characters. An empty one removes it.
     display_name: Option<String>,

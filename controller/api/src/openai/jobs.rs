@@ -82,7 +82,6 @@ struct Supervised {
 /// The hyperparameters of a tuning job. Each is a number or `auto`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-#[serde(expecting = "struct Hyperparameters")]
 struct TuningHyperparameters {
     n_epochs: Option<Box<RawValue>>,
     batch_size: Option<Box<RawValue>>,

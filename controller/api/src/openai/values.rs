@@ -108,7 +108,6 @@ impl<'de> Deserialize<'de> for LogitBiasParam {
 /// One stop string or several.
 #[derive(Debug, Default, JsonSchema)]
 #[schemars(with = "crate::content::TextOrParts<String>")]
-#[schemars(rename = "Stop")]
 pub struct StopStringsParam(pub Vec<String>);
 
 impl<'de> Deserialize<'de> for StopStringsParam {

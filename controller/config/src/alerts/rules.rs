@@ -23,7 +23,6 @@ pub struct Change {
 /// What a rule compares its value with.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "admin_types.alerts.Threshold")]
 pub enum AlertThreshold {
     None,
     Seconds(f64),

@@ -26,7 +26,6 @@ pub struct Settings {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "Format")]
 pub enum WebhookFormat {
     #[default]
     Json,

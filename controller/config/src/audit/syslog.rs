@@ -31,7 +31,6 @@ pub struct Settings {
 /// How the server finds the end of a message.
 #[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-#[schemars(rename = "Framing")]
 pub enum SyslogFraming {
     /// Its length comes first.
     #[default]
@@ -42,7 +41,6 @@ pub enum SyslogFraming {
 
 #[derive(Debug, Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "Format")]
 pub enum SyslogPayloadFormat {
     #[default]
     Json,

@@ -30,7 +30,6 @@ const KNOWN_GPU_MEMORY_SIZES: [(&str, u64, u64); 10] = [
 
 /// The cards of one type in a server, or its processor.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.sizing.hardware.Hardware")]
 pub struct ServerDeviceGroup {
     /// 0 for the processor.
     pub gpus: u32,

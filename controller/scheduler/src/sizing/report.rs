@@ -17,7 +17,6 @@ use crate::disks::DiskRequirement;
 
 /// What a model can do on some kinds of servers, if it has them to itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.sizing.report.Report")]
 pub struct SizingReport {
     /// The model's context, or the one that was asked for.
     pub context: u64,
@@ -33,7 +32,6 @@ pub struct SizingReport {
 
 /// The layouts on one kind of server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.sizing.report.Server")]
 pub struct ServerReplicaLayouts {
     #[serde(flatten)]
     pub hardware: ServerDeviceGroup,
@@ -49,7 +47,6 @@ pub struct ServerReplicaLayouts {
 
 /// One way to run a replica. Memory is that of each card.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "scheduler.sizing.report.Layout")]
 pub struct ReplicaLayout {
     pub split: u32,
     pub quant: WeightQuantization,

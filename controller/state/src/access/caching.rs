@@ -15,7 +15,6 @@ use crate::base::rows::{self, ReplicatedRow};
 /// Which requests of a project use the cache.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.caching.Caching")]
 pub enum AnswerCacheMode {
     #[default]
     Off,

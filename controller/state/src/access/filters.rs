@@ -19,7 +19,6 @@ const MAX_WORD_LISTS: usize = 256;
 
 /// A project's word list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.filters.Filter")]
 pub struct ProjectWordList {
     pub project: ProjectId,
     /// The SHA-256 of the text.

@@ -74,7 +74,6 @@ pub fn id_of_access_key(access_key: &str) -> Option<ApiKeyId> {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.keys.KeyStatus")]
 pub enum ApiKeyStatus {
     Active,
     /// Final: a revoked key never becomes active again.
@@ -94,7 +93,6 @@ pub struct ApiKeyTable {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.acts.Role")]
 pub enum AdminRole {
     /// Models, agents, GPUs, drains and backups.
     System,

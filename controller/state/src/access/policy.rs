@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 // The access policy of a key or a project. Errors about users' input quote the name of this type.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "state.policy.Policy")]
 pub struct Policy {
     pub operations: Option<Vec<ApiOperationScope>>,
     /// Deployments, aliases or routes. An alias or a route allows whichever deployments it points to.
@@ -38,7 +37,6 @@ pub struct Policy {
 /// A group of routes that a scope can allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.policy.Operation")]
 pub enum ApiOperationScope {
     /// Chats in any dialect, and stored conversations.
     Chat,

@@ -30,7 +30,6 @@ pub const MAX_TENANT_WEIGHT: u32 = 1_000;
 pub const MAX_REQUEST_DEADLINE_MS: u32 = 86_400_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.tenants.Tenant")]
 pub struct Tenant {
     pub id: TenantId,
     /// Its share of a deployment that has more work than it can do, relative to the other tenants'
@@ -70,7 +69,6 @@ impl Tenant {
 
 /// Keys that belong together, and the defaults for their requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.tenants.Project")]
 pub struct Project {
     pub id: ProjectId,
     pub tenant: TenantId,

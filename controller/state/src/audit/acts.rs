@@ -9,7 +9,6 @@ use serde_json::Value;
 
 /// A call of the admin API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.acts.Call")]
 pub struct AdminCallActorAndRequest {
     /// Such as `unix:alice (1000)` or `oidc:alice (SUBJECT)`.
     pub actor: String,
@@ -19,7 +18,6 @@ pub struct AdminCallActorAndRequest {
 
 /// The record of a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.acts.Act")]
 pub struct AdminCallAuditRecord {
     #[serde(flatten)]
     pub call: AdminCallActorAndRequest,

@@ -59,7 +59,6 @@ pub struct AuditTrailProgress {
 
 /// The version of a controller's program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.level.Program")]
 pub struct ProgramVersion {
     pub version: String,
     /// The highest feature level that it knows. In a report, the highest that it agrees to.

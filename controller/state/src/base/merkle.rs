@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 
 /// The right edge of a tree: all that is needed to add leaves and to compute the root.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.merkle.Tree")]
 pub struct MerkleFrontier {
     pub size: u64,
     /// The roots of its perfect subtrees, largest first: one for each bit that is set in `size`.
@@ -23,7 +22,6 @@ pub struct MerkleFrontier {
 
 /// Signs the records after `before.size`, up to and including `last`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.merkle.Checkpoint")]
 pub struct AuditCheckpoint {
     /// The tree that the previous checkpoint signed.
     pub before: MerkleFrontier,

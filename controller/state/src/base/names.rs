@@ -25,7 +25,6 @@ pub struct SiteLife(pub u64);
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.partner.Replication")]
 pub enum PartnerReplicationMode {
     /// It does not wait.
     #[default]
@@ -47,7 +46,6 @@ pub struct FailureDrill {
 /// What a drill takes away.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.partner.Fault")]
 pub enum DrillFault {
     /// Both sites serve, without a link.
     Link,

@@ -46,7 +46,6 @@ pub struct AuditRecordLeadingFields<'a> {
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(try_from = "String", into = "String")]
-#[schemars(rename = "state.audit.Position")]
 pub struct AuditTrailPosition {
     pub segment: u64,
     pub offset: u64,

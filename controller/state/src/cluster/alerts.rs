@@ -22,7 +22,6 @@ const MAX_ALERT_SILENCES: usize = 1_000;
 
 /// A rule, and the thing that it is about: a deployment, a node, a GPU or a site.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.alerts.Name")]
 pub struct AlertId {
     pub rule: String,
     pub subject: String,
@@ -44,7 +43,6 @@ pub struct Alert {
 
 /// Stops the notifications of a rule for some time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.alerts.Silence")]
 pub struct AlertSilence {
     /// An empty subject stands for all.
     pub name: AlertId,

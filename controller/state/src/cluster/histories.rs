@@ -27,12 +27,10 @@ const MAX_BACKUP_LINEAGE_ANCESTORS: usize = 32;
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(try_from = "String", into = "String")]
-#[schemars(rename = "state.histories.HistoryId")]
 pub struct BackupLineageId(pub u64);
 
 /// A history up to one of its backups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.histories.History")]
 pub struct SiteBackupLineage {
     pub id: BackupLineageId,
     /// The life in which it got its id.

@@ -18,7 +18,6 @@ pub const MAX_BACKUP_LOCATION_BYTES: usize = 4 << 10;
 
 /// A backup that was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.last_backup.LastBackup")]
 pub struct LastBackup {
     /// The controller that made it.
     pub node: NodeId,

@@ -52,7 +52,6 @@ pub struct RaftMember {
 /// Whether a member votes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.members.Stage")]
 pub enum RaftMemberStage {
     /// It copies the state, and does not vote yet.
     Joining,
@@ -64,7 +63,6 @@ pub enum RaftMemberStage {
 /// Where a controller is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "state.members.Addresses")]
 pub struct Addresses {
     /// Its QUIC address, for the controllers and agents of its site.
     pub address: SocketAddr,

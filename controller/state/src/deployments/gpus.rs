@@ -30,7 +30,6 @@ const MAX_REMEMBERED_GPU_OFF_BUS_EVENTS: usize = 4;
 
 /// The record of one GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.gpus.GpuRecord")]
 pub struct GpuHealthRecord {
     pub gpu: GpuId,
     /// The agent on the GPU's server.

@@ -16,7 +16,6 @@ use crate::{ReplicatedConfig, ReplicatedState};
 
 /// What `izar models set` changes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.options.Options")]
 pub struct ServingOptions {
     /// Answers end after this many tokens, whatever the request asks for.
     pub max_answer_tokens: Option<u32>,
@@ -42,7 +41,6 @@ pub struct ServingOptions {
 
 /// The options of one deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.options.DeploymentOptions")]
 pub struct DeploymentOptions {
     pub deployment: DeploymentId,
     pub options: Extensible<ServingOptions>,

@@ -43,7 +43,6 @@ pub struct WorkerPlacement {
 // The cordon state of an agent: cordoned or draining. Errors about users' input quote the name of this type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "state.plan.Standing")]
 pub enum Standing {
     /// The agent gets no new workers, and jobs only if no other agent can take them.
     Cordoned,

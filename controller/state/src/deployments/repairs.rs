@@ -35,7 +35,6 @@ const AGENTS_PER_CONCURRENT_REPAIR: usize = 10;
 
 /// An order that has not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.repairs.OpenRepair")]
 pub struct OpenGpuRepair {
     pub id: u64,
     pub agent: NodeId,
@@ -46,7 +45,6 @@ pub struct OpenGpuRepair {
 
 /// A GPU that a repair is for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.repairs.Target")]
 pub struct GpuRepairTarget {
     pub gpu: GpuId,
     /// Index of the log entry that cordoned the GPU. If it has changed since, the order was meant

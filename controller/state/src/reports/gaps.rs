@@ -18,7 +18,6 @@ const PARTNER_SILENCE_THRESHOLD_MS: u64 = 60_000;
 
 /// Days whose usage may be higher than a report says.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Gap")]
 pub struct UsageGap {
     pub reason: UsageGapReason,
     /// The first day; null if it is unknown.
@@ -30,7 +29,6 @@ pub struct UsageGap {
 /// Why usage may be missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-#[schemars(rename = "GapReason")]
 pub enum UsageGapReason {
     /// Old days were dropped below feature level 3.
     Dropped,

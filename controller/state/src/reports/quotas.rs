@@ -11,7 +11,6 @@ use crate::calendar::ZonedDayCache;
 
 /// One daily quota of a project or of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "QuotaMeter")]
 pub struct DailyQuotaUsage {
     pub project: ProjectId,
     /// Null for the quota that all keys of the project share.

@@ -46,7 +46,6 @@ pub struct UsageReport {
 
 /// What a key used of a model on a day, or in a month.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.reports.UsageLine")]
 pub struct UsageLine {
     /// In the tenant's time zone. In a report by month, it is `YYYY-MM`.
     pub day: String,

@@ -418,7 +418,6 @@ impl ReplicatedState {
 
 /// The changes in one direction that are not acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "state.sites.feed.Backlog")]
 pub struct ReplicationBacklog {
     pub rows: u64,
     pub records: u64,
