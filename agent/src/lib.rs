@@ -13,7 +13,6 @@
 //! survive it: the controllers send everything again.
 #![forbid(unsafe_code)]
 
-pub mod backoff;
 pub mod bench;
 mod binding;
 pub mod config;

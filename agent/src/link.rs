@@ -41,7 +41,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::backoff::ExponentialBackoff;
+use izar_common::backoff::ExponentialBackoff;
 use crate::gpu::GpuMonitor;
 use crate::worker::WorkerSupervisor;
 use crate::worker::files::ModelFileSources;

@@ -21,6 +21,7 @@
 //! - `planted_bugs`: bugs that the simulation must find.
 #![forbid(unsafe_code)]
 
+pub mod backoff;
 pub mod blob;
 pub mod chat;
 pub mod clock;

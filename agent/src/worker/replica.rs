@@ -31,7 +31,7 @@ use super::jobs::WorkerJobTable;
 use super::loading::LoadingMonitor;
 use super::process::{WorkerProcess, WorkerStartupReport, WorkerStartupStep};
 use super::tail::WorkerLogTail;
-use crate::backoff::ExponentialBackoff;
+use izar_common::backoff::ExponentialBackoff;
 use crate::gpu::WorkerWorkShare;
 use crate::threads;
 

@@ -21,5 +21,8 @@ pub const FEATURE_LEVEL_5: u16 = 5;
 /// Version 0.6.0.
 pub const FEATURE_LEVEL_6: u16 = 6;
 
+/// The lowest level at which a site serves, and that a peer must know. Stored data may be older.
+pub const OLDEST_SERVED_LEVEL: u16 = FEATURE_LEVEL_5;
+
 /// The highest level that this program knows.
 pub const NEWEST_FEATURE_LEVEL: u16 = FEATURE_LEVEL_6;
