@@ -300,12 +300,12 @@ pub enum JobTask {
     /// It continues the prompt with what is said in at most 30 s of sound, and returns all tokens at
     /// once. The samples are mono, 16 kHz, 16 bits, little-endian.
     ///
-    /// From feature level 2 on, the job may ask for [`TokenLogprobs`]. Those of every token describe the whole
+    /// The job may ask for [`TokenLogprobs`]. Those of every token describe the whole
     /// piece: `logprob` is the transcript's mean, and `top` has the model's token for silence.
     Transcribe(#[serde(with = "raw_bytes")] Vec<u8>),
     /// It ignores the prompt, and returns [`JobEvent::Tuned`].
     Tune(tune::FineTuningWorkerRequest),
-    /// Like `Answer` or `Adapted`, for a prompt with the placeholders of images. From feature level 2 on.
+    /// Like `Answer` or `Adapted`, for a prompt with the placeholders of images.
     Illustrated(Extensible<JobImages>),
 }
 
@@ -505,7 +505,7 @@ pub enum JobEvent {
     /// The job's worker is gone. The agent sends this only for watched jobs; for them, `Failed` means that the worker
     /// still works.
     Lost(Box<Extensible<crate::wire::faults::WorkerLostNotice>>),
-    /// The job has no output, but its worker makes progress. Level 5.
+    /// The job has no output, but its worker makes progress.
     Progress(crate::wire::work::JobStage),
 }
 

@@ -1,4 +1,4 @@
-//! The types of speculative decoding that controllers, agents and workers share. All need feature level 2. Speculation
+//! The types of speculative decoding that controllers, agents and workers share. Speculation
 //! never changes an answer, so it is not part of a numerics id.
 
 use std::ops::AddAssign;

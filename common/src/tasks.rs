@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::backoff::ExponentialBackoff;
 use crate::{events, incidents};
 
 /// The backoff before a loop restarts. It doubles while the loop keeps failing.
@@ -88,7 +89,7 @@ pub fn thread(
 
 /// Runs a loop on a clone of `deps`, and again after each panic. A loop that returns has no more work.
 pub async fn restarting<P: Clone, F: Future>(name: &'static str, deps: P, start: impl Fn(P) -> F) {
-    let mut backoff = Duration::ZERO;
+    let mut backoff = ExponentialBackoff::new(MIN_TASK_RESTART_BACKOFF, MAX_TASK_RESTART_BACKOFF);
     loop {
         let started = Instant::now();
         let work = start(deps.clone());
@@ -99,8 +100,10 @@ pub async fn restarting<P: Clone, F: Future>(name: &'static str, deps: P, start:
             abort_process(name, "an earlier panic has left its data half changed");
         }
         report_panic(name);
-        backoff = next_backoff(backoff, started.elapsed());
-        sleep(backoff).await;
+        if started.elapsed() > MAX_TASK_RESTART_BACKOFF {
+            backoff.reset();
+        }
+        sleep(backoff.next_delay()).await;
     }
 }
 
@@ -196,13 +199,6 @@ fn is_poisoned(panic: &PanicPayload) -> bool {
     message.is_some_and(|message| message.ends_with(": PoisonError { .. }"))
 }
 
-fn next_backoff(last: Duration, ran_for: Duration) -> Duration {
-    if ran_for > MAX_TASK_RESTART_BACKOFF {
-        return MIN_TASK_RESTART_BACKOFF;
-    }
-    (2 * last).clamp(MIN_TASK_RESTART_BACKOFF, MAX_TASK_RESTART_BACKOFF)
-}
-
 fn report_panic(task: &str) -> TaskPanicked {
     log::error!(message_id = events::TASK_FAILED, task; "a task panicked; the process continues");
     incidents::RECENT_TASK_PANICS.record(format!("the task {task} panicked"));
@@ -281,14 +277,6 @@ mod tests {
         .await;
         assert_eq!(starts.get(), 2);
         assert!(was_reported("loop"));
-    }
-
-    #[test]
-    fn the_delay_grows_while_a_loop_keeps_failing() {
-        let next = |(last, ran_for)| {
-            next_backoff(Duration::from_secs(last), Duration::from_secs(ran_for)).as_secs()
-        };
-        assert_eq!([(0, 0), (1, 5), (32, 0), (60, 61)].map(next), [1, 2, 60, 1]);
     }
 
     #[tokio::test]

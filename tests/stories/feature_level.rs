@@ -1,8 +1,8 @@
-//! An operator holds the feature level and releases it, and a feature of level 2 survives a restore.
+//! An operator holds the feature level and releases it, and a deployment's options survive a restore.
 //!
 //! `tests/released/upgrade` does the same with the programs of the last release.
 
-use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
+use izar_common::wire::level::{NEWEST_FEATURE_LEVEL, OLDEST_SERVED_LEVEL};
 use izar_tests::cli;
 use izar_tests::nodes::Site;
 use izar_tests::waiting::{until, until_true};
@@ -39,21 +39,36 @@ fn the_level_rises_only_when_the_last_hold_is_released() {
     until_true("all but c3 to agree", || {
         let status = admin.status().unwrap();
         let agreed = [0, 1, 2].map(|at| status["members"][at]["program"]["level"].clone());
-        agreed == [NEWEST_FEATURE_LEVEL, NEWEST_FEATURE_LEVEL, 1]
+        agreed
+            == [
+                NEWEST_FEATURE_LEVEL,
+                NEWEST_FEATURE_LEVEL,
+                OLDEST_SERVED_LEVEL,
+            ]
             && status["upgrade"]["held_by"] == json!(["c3"])
     });
 
     // This takes back the agreement of c2.
     site.admin(2).json(&["level", "hold"]).unwrap();
     let released = site.admin(3).json(&["level", "release"]).unwrap();
-    assert_eq!(released["level"], 1);
-    let refused = admin.run(&LIMIT).stderr;
-    assert!(refused.contains("needs feature level 2"), "{refused}");
+    assert_eq!(released["level"], OLDEST_SERVED_LEVEL);
 
     let released = site.admin(2).json(&["level", "release"]).unwrap();
     assert_eq!(released["level"], NEWEST_FEATURE_LEVEL);
-    let refused = admin.run(&LIMIT).stderr;
-    assert!(refused.contains("no deployment echo"), "{refused}");
+    site.finish(&[]);
+}
+
+#[test]
+fn a_new_site_makes_its_first_change_at_the_served_level_despite_holds_and_a_missing_controller() {
+    let _machine = izar_tests::shared();
+    let mut site = Site::new(3, false);
+    for node in ["c1", "c2"] {
+        std::fs::create_dir_all(site.data(node)).unwrap();
+        std::fs::write(site.data(node).join("hold-level"), "").unwrap();
+        site.start("izar-controller", node);
+    }
+    until("a key", || site.admin(1).create_key(&[]));
+    assert_eq!(level(&site, 1)["usable"], OLDEST_SERVED_LEVEL);
     site.finish(&[]);
 }
 
@@ -66,9 +81,6 @@ fn a_deployment_limits_its_answers_also_after_a_restore() {
     let admin = site.admin(1);
     admin.deploy_echo("echo", 1, 0, 1);
     let key = admin.create_key(&[]).unwrap();
-    until_true("the newest level", || {
-        level(&site, 1)["usable"] == NEWEST_FEATURE_LEVEL
-    });
     admin.json(&LIMIT).unwrap();
     let lengths = [None, Some(3), Some(9)].map(|asked| answer_tokens(&site, &key, asked));
     assert_eq!(lengths, [5, 3, 5]);

@@ -12,7 +12,6 @@ mod anthropic_client;
 mod asked_twice;
 mod backup;
 mod backup_in_a_store;
-mod batches;
 mod client_fields;
 mod controllers_differ;
 mod controllers_drained;

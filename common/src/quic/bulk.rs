@@ -1,9 +1,9 @@
 //! Keeps large transfers from delaying Raft and answers, although they share a port and a link.
 //!
 //! Both ends drive a bulk connection on threads of low priority. The accepting end must decide that
-//! before the handshake, so the dialling end marks its first connection id. The mark grants nothing,
-//! and version 0.1.0 ignores it. A bulk connection also sends less as soon as packets queue on the
-//! way, whereas an ordinary one fills the queue until packets are lost.
+//! before the handshake, so the dialling end marks its first connection id. The mark grants nothing.
+//! A bulk connection also sends less as soon as packets queue on the way,
+//! whereas an ordinary one fills the queue until packets are lost.
 
 use std::sync::LazyLock;
 use std::time::Duration;

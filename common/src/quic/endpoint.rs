@@ -26,7 +26,7 @@ use crate::wire::{self, level};
 
 /// The feature levels that the handshake announces.
 const SUPPORTED_FEATURE_LEVELS: RangeInclusive<u16> =
-    level::FEATURE_LEVEL_1..=level::NEWEST_FEATURE_LEVEL;
+    level::OLDEST_SERVED_LEVEL..=level::NEWEST_FEATURE_LEVEL;
 /// From the first packet to `HandshakeResponse`. Between the nodes of a site this takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most handshakes at once, including connections that wait for `accept`. A site has some
@@ -40,7 +40,7 @@ const HANDSHAKE_REFUSAL_SEND_TIMEOUT: Duration = Duration::from_millis(500);
 const ENDPOINT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest reason that is sent or logged. It must fit into `HandshakeResponse`, and a peer's text may be
 /// long.
-const MAX_HANDSHAKE_REFUSAL_CHARS: usize = 200;
+const MAX_HANDSHAKE_REFUSAL_CHARS: usize = 220;
 /// QUIC requires a server name. It is never sent; the identity in the certificate is checked
 /// instead.
 const PLACEHOLDER_SERVER_NAME: &str = "izar.invalid";
@@ -201,8 +201,12 @@ impl QuicEndpoint {
                 Ok(self.0.registry.add(connection))
             }
             Ok(HandshakeResponse::Accepted { schema, .. }) => {
-                let reason =
-                    format!("the peer chose schema {schema}, which this build does not speak");
+                let reason = if schema < level::OLDEST_SERVED_LEVEL {
+                    too_old(&peer.node, schema)
+                } else {
+                    format!("the peer chose schema {schema}, which this build does not speak")
+                };
+                quinn.close(close_code::CLOSE_REFUSED.into(), reason.as_bytes());
                 Err(PeerConnectError::WrongPeer { addr, reason })
             }
             Ok(HandshakeResponse::Refused { reason }) => Err(PeerConnectError::Refused {
@@ -287,7 +291,8 @@ async fn exchange_hello(
     let mut tx = StreamSender::new(tx);
     let mut rx = StreamReceiver::new(rx);
     let hello = HandshakeHello {
-        schema_min: level::FEATURE_LEVEL_1,
+        // An older peer would refuse a higher minimum with a text that names no remedy, so `client_handshake` refuses it.
+        schema_min: 1,
         schema_max: level::NEWEST_FEATURE_LEVEL,
         cluster: cluster.clone(),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -523,6 +528,12 @@ fn negotiate(
             "agents do not talk to agents on this port".into(),
         ));
     }
+    if hello.schema_max < *schemas.start() {
+        return Err((
+            PeerRefusalKind::Schema,
+            too_old(&peer.node, hello.schema_max),
+        ));
+    }
     let oldest = *schemas.start().max(&hello.schema_min);
     let newest = *schemas.end().min(&hello.schema_max);
     if oldest > newest {
@@ -536,6 +547,14 @@ fn negotiate(
         return Err((PeerRefusalKind::Schema, reason));
     }
     Ok(newest)
+}
+
+/// Why a peer that knows no level above `peer_level` is refused. Both ends log it.
+fn too_old(peer: &NodeId, peer_level: u16) -> String {
+    format!(
+        "{peer} knows only feature level {peer_level}, but this release needs level {} (Izar 0.5.0): stop all nodes and upgrade them together, or roll through 0.5.0 first",
+        level::OLDEST_SERVED_LEVEL
+    )
 }
 
 /// Tells a peer why it is refused, and closes the connection.

@@ -81,7 +81,7 @@ async fn raw_hello(
 fn hello() -> HandshakeHello {
     HandshakeHello {
         schema_min: 1,
-        schema_max: 1,
+        schema_max: crate::wire::level::OLDEST_SERVED_LEVEL,
         cluster: "dev".parse().unwrap(),
         version: "0".into(),
     }
@@ -354,7 +354,7 @@ async fn a_connection_keeps_the_highest_level_that_both_ends_know() {
     let pki = Pki::new("dev");
     let controller = bind(&pki.node(C1));
     let agent = pki.node(A1);
-    for (schema_max, level) in [(1, 1), (900, crate::wire::level::NEWEST_FEATURE_LEVEL)] {
+    for (schema_max, level) in [(5, 5), (900, crate::wire::level::NEWEST_FEATURE_LEVEL)] {
         let conn = raw(&agent, controller.local_addr()).await;
         let response = raw_hello(
             &conn,
@@ -386,7 +386,7 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     .await
     .unwrap();
     let newest = crate::wire::level::NEWEST_FEATURE_LEVEL;
-    let reason = &format!("the peer speaks schemas 900 to 901, this node 1 to {newest}");
+    let reason = &format!("the peer speaks schemas 900 to 901, this node 5 to {newest}");
     assert_eq!(
         response,
         HandshakeResponse::Refused {
@@ -396,6 +396,26 @@ async fn a_peer_without_a_common_schema_is_told_why_it_is_refused() {
     let closed = soon(conn.closed()).await;
     assert!(closed.to_string().contains(reason), "{closed}");
     assert_eq!(controller.refused_count(), 1);
+}
+
+#[tokio::test]
+async fn a_peer_before_version_0_5_0_is_told_how_to_upgrade() {
+    let pki = Pki::new("dev");
+    let controller = bind(&pki.node(C1));
+    let conn = raw(&pki.node(A1), controller.local_addr()).await;
+    let old = HandshakeHello {
+        schema_min: 1,
+        schema_max: 4,
+        ..hello()
+    };
+    let HandshakeResponse::Refused { reason } = raw_hello(&conn, &old).await.unwrap() else {
+        panic!("it was accepted");
+    };
+    assert!(
+        reason.starts_with("a1 knows only feature level 4"),
+        "{reason}"
+    );
+    assert!(reason.ends_with("or roll through 0.5.0 first"), "{reason}");
 }
 
 #[tokio::test]

@@ -1,5 +1,5 @@
 //! How many tokens an agent has computed for some turns, on a stream that the leader opens to it.
-//! The leader asks about turns whose controllers never reported that. Needs level 4.
+//! The leader asks about turns whose controllers never reported that.
 
 use std::time::Duration;
 

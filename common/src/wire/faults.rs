@@ -1,5 +1,5 @@
 //! Messages between agents and controllers about workers that crash, and about the requests that may be the cause
-//! (poison requests). Needs level 4.
+//! (poison requests).
 //!
 //! Agents remember crashes and report them to every controller. So the crash history needs no quorum, and outlasts a
 //! controller.

@@ -1,4 +1,4 @@
-//! Reports of loading, which tell a slow load of a model from one that hangs. Needs level 5.
+//! Reports of loading, which tell a slow load of a model from one that hangs.
 //!
 //! The agent measures the times, so they depend on no wall clock, and a controller that has just started knows them.
 

@@ -1,5 +1,5 @@
-//! The last lines of a worker's log, on a stream that a controller opens to its agent. Needs level 2. An agent's part
-//! of a support bundle has the lines of all its workers, and needs level 4.
+//! The last lines of a worker's log, on a stream that a controller opens to its agent. An agent's part
+//! of a support bundle has the lines of all its workers.
 
 use serde::{Deserialize, Serialize};
 

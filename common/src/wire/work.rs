@@ -1,4 +1,4 @@
-//! Reports of work, which tell a busy worker from a broken one. Needs level 5.
+//! Reports of work, which tell a busy worker from a broken one.
 //!
 //! A job gets no output while it waits, or while its prompt is read, and both can take many minutes. So a worker that
 //! makes progress lists such jobs for its agent ([`WorkerProgress`]). The agent tells each job's controller

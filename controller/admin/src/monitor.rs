@@ -66,15 +66,13 @@ pub struct ControllerHealthReading {
     pub problems: Vec<String>,
     pub alarms: RaisedAlarms,
     pub outages: Vec<ServiceOutage>,
-    /// Why it cannot use the object store, for versions without `outages`.
-    pub object_store: Option<String>,
     /// What keeps it from agreeing to a higher feature level.
     pub obstacles: UpgradeBlockers,
     #[serde(rename = "fingerprints")]
     pub state_digests: StateDigests,
     pub master_key: Option<MasterKeyReport>,
-    /// The latest erasure that its search indexes have carried out. Version 0.1.0 stores none.
-    pub indexes_purged: Option<u64>,
+    /// The latest erasure that its search indexes have carried out.
+    pub indexes_purged: u64,
 }
 
 /// The site at one moment.
@@ -225,11 +223,10 @@ impl SiteHealthMonitor {
             problems: deps.problems.list(),
             alarms: self.alarms(),
             outages: deps.problems.outages(),
-            object_store: deps.objects.problem(),
             obstacles: deps.upgrade.blockers(),
             state_digests: deps.raft.state_digests(),
             master_key: Some(deps.rotation.report()),
-            indexes_purged: Some(deps.indexes_purged.load(Relaxed)),
+            indexes_purged: deps.indexes_purged.load(Relaxed),
         }
     }
 }
@@ -237,19 +234,8 @@ impl SiteHealthMonitor {
 impl ControllerHealthReading {
     /// The external services of one kind that this controller cannot use.
     pub fn outages_of(&self, kind: ExternalServiceKind) -> Vec<ServiceOutage> {
-        if !self.outages.is_empty() {
-            let all = self.outages.iter();
-            return all.filter(|one| one.kind == kind.name()).cloned().collect();
-        }
-        // Versions before 0.4.0 report only these two.
-        let cause = match kind {
-            ExternalServiceKind::ObjectStore => self.object_store.clone(),
-            ExternalServiceKind::Kms => {
-                self.alarms.get(ControllerAlarm::KmsFailing.name()).cloned()
-            }
-            _ => None,
-        };
-        Vec::from_iter(cause.map(|cause| ServiceOutage::new(kind, String::new(), cause)))
+        let all = self.outages.iter();
+        all.filter(|one| one.kind == kind.name()).cloned().collect()
     }
 }
 
@@ -270,9 +256,7 @@ async fn fetch_peer_reading(
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Reading).await.ok()?;
         quic::finish(&mut tx);
         let ControllerCountersResponse(json) = rx.expect().await.ok()?;
-        let mut reading: ControllerHealthReading = serde_json::from_str(&json).ok()?;
-        reading.traffic.estimate_missing_latencies();
-        Some(reading)
+        serde_json::from_str(&json).ok()
     };
     let reading = tokio::time::timeout(PEER_HEALTH_FETCH_TIMEOUT, fetching).await;
     (node, reading.ok().flatten())

@@ -195,14 +195,6 @@ pub fn has_pending(data_dir: &Path) -> bool {
     data_dir.join(PENDING_ERASURES_FILE).exists()
 }
 
-/// The feature level that the pending erasures of a restore need. [`propose_pending`] reports a list that cannot be
-/// read.
-pub fn pending_level(data_dir: &Path) -> Option<u16> {
-    let lines = read_pending(&data_dir.join(PENDING_ERASURES_FILE)).ok()?;
-    let erasures = lines.map_while(Result::ok).flatten();
-    erasures.map(|erasure| erasure.level()).max()
-}
-
 /// The erasures on each line of [`PENDING_ERASURES_FILE`]; none if there is no such file.
 fn read_pending(
     path: &Path,

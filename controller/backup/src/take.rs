@@ -163,10 +163,8 @@ impl PreparedBackup {
         };
         let header = contents.header(&origin, &key);
         let (header, summary, report) = match chain_options {
-            Some(chain_options) if contents.state().level() >= level::FEATURE_LEVEL_2 => {
-                chain_options.write(&contents, header, &key, out)?
-            }
-            _ => {
+            Some(chain_options) => chain_options.write(&contents, header, &key, out)?,
+            None => {
                 let (_, summary, report) = contents.write(&header, &key, out)?;
                 (header, summary, report)
             }

@@ -2,7 +2,7 @@
 //! (`izar_state::site_date`).
 //!
 //! The leader proposes what a majority's clocks show, and how much time its monotonic clock has measured.
-//! Below feature level 3 there is no such command, so each controller keeps a date in memory.
+//! Until the leader has proposed the first date, each controller keeps an estimate in memory.
 
 mod overdue;
 mod trail;
@@ -79,10 +79,9 @@ struct SiteClockVersion {
 
 /// What determines this controller's duties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct LeadershipAndFeatureLevel {
+struct LeadershipRole {
     has_leader: bool,
     is_leader: bool,
-    feature_level: u16,
 }
 
 impl SiteClockTracker {
@@ -274,7 +273,7 @@ impl SiteClockTracker {
 
         if !version.is_replicated {
             state.write(|state| state.set_local_date(next.clone()));
-            if self.is_leader() && state.read(ReplicatedState::level) >= level::FEATURE_LEVEL_3 {
+            if self.is_leader() {
                 let unrecorded = self.read_trail_outline().await?.first_seq - 1;
                 let date = Extensible(next.clone());
                 self.propose(SiteClockOrAuditExpiryCommand::Begin { date, unrecorded })
@@ -349,12 +348,11 @@ impl SiteClockTracker {
         }
     }
 
-    fn role(&self) -> LeadershipAndFeatureLevel {
+    fn role(&self) -> LeadershipRole {
         let has_leader = self.raft.leadership().borrow().leader.is_some();
-        LeadershipAndFeatureLevel {
+        LeadershipRole {
             has_leader,
             is_leader: self.is_leader(),
-            feature_level: self.raft.state().read(ReplicatedState::level),
         }
     }
 

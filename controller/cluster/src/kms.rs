@@ -67,7 +67,7 @@ pub struct Keyring(Arc<KeyringShared>);
 struct KeyringShared {
     master_key: Arc<MasterKey>,
     /// The state says which mechanisms the other controllers can unwrap.
-    kms: Option<(Settings, izar_state::SharedReplicatedState)>,
+    kms: Option<Settings>,
     problems: ProblemRegistry,
     /// One call at a time, so that requests which need the same key ask for it once.
     call_permit: Semaphore,
@@ -147,7 +147,7 @@ fn reseal(
 impl Keyring {
     pub fn new(
         master_key: Arc<MasterKey>,
-        kms: Option<(Settings, izar_state::SharedReplicatedState)>,
+        kms: Option<Settings>,
         problems: ProblemRegistry,
     ) -> Self {
         Self(Arc::new(KeyringShared {
@@ -165,7 +165,7 @@ impl Keyring {
     pub async fn create_model_key(&self) -> Result<(DataKey, WrappedKey), Error> {
         let key = DataKey::generate();
         let wrapped = match &self.0.kms {
-            Some((settings, _)) => {
+            Some(settings) => {
                 self.call_and_record(&settings.key, None, self.wrap(&settings.key, &key))
                     .await?
             }
@@ -350,13 +350,7 @@ impl Keyring {
     }
 
     async fn wrap(&self, label: &str, key: &DataKey) -> anyhow::Result<WrappedKey> {
-        let (settings, state) = self.kms()?;
-        ensure!(
-            settings.mechanism == KeyWrapMechanism::AesGcm
-                || state.read(ReplicatedState::shared_feature_level)
-                    >= wire::level::FEATURE_LEVEL_2,
-            "this kms.mechanism needs feature level 2; `izar level` shows what it waits for"
-        );
+        let settings = self.kms()?;
         Ok(WrappedKey {
             kms_key: Some(label.to_owned()),
             bytes: self
@@ -381,7 +375,7 @@ impl Keyring {
         operation: Pkcs11Operation,
         input: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
-        let (settings, _) = self.kms()?;
+        let settings = self.kms()?;
         let pin = outbound::read_secret(&settings.pin_file)?;
         let wrong_pin_error = || {
             anyhow::anyhow!(
@@ -431,7 +425,7 @@ impl Keyring {
         }
     }
 
-    fn kms(&self) -> anyhow::Result<&(Settings, izar_state::SharedReplicatedState)> {
+    fn kms(&self) -> anyhow::Result<&Settings> {
         let kms = self.0.kms.as_ref();
         kms.context("this controller's configuration has no [kms] table")
     }

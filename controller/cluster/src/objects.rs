@@ -98,16 +98,11 @@ impl ObjectStore {
         Some(&self.bucket.as_ref()?.settings.url)
     }
 
-    /// Whether new files go to the store. They do not while an older version may have to read them.
+    /// Whether new files go to the store.
     pub fn is_active(&self) -> bool {
         self.bucket
             .as_ref()
             .is_some_and(|bucket| !bucket.settings.is_read_only)
-            && self
-                .raft
-                .state()
-                .read(ReplicatedState::shared_feature_level)
-                >= level::FEATURE_LEVEL_2
     }
 
     /// Whether the other site and tenants' restores must wait, so that their files do not fill the disks.

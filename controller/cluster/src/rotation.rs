@@ -106,21 +106,16 @@ impl MasterKeyRotation {
 
     /// The progress of the rotation at both sites.
     pub async fn status(&self) -> MasterKeyRotationStatus {
-        let (usable_level, partner) = self.deps.raft.state().read(|state| {
+        let partner = self.deps.raft.state().read(|state| {
             let partner = state
                 .partner()
                 .filter(|_| !state.is_partner_lost() && !state.is_partner_expected());
-            (
-                state.shared_feature_level(),
-                partner.map(|partner| partner.site.clone()),
-            )
+            partner.map(|partner| partner.site.clone())
         });
         let mut controllers = self.site_key_holders();
         let mut obstacle = None;
         if controllers.is_empty() {
             obstacle = Some("this controller is still asking the others".to_owned());
-        } else if usable_level < level::FEATURE_LEVEL_2 {
-            obstacle = Some("both sites need feature level 2; see izar level".to_owned());
         } else if let Some(partner) = partner {
             let responses = self
                 .deps
@@ -218,9 +213,6 @@ impl MasterKeyRotation {
             raft, fingerprints, ..
         } = &*self.deps;
         let keys = self.master_keys();
-        if raft.state().read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_2 {
-            return Ok(());
-        }
         let status = self.status().await;
         let site = raft.state().read(|state| state.site().clone());
         let update = rules::next_update(&status, &site, &keys);

@@ -3,8 +3,7 @@
 //! The site's level rises once every controller has agreed (`state/cluster/level`). A controller withholds
 //! its agreement while an agent is too old, or while an operator holds the level.
 //!
-//! The hold is a file in the data directory, not a command or a setting: older members would stop at
-//! a command that they do not know, and an unknown setting would prevent a rollback.
+//! The hold is a file in the data directory, so that it can be set before a new program first starts.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -13,8 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use izar_backup::erasures;
 use izar_common::id::NodeId;
+use izar_common::wire::level::OLDEST_SERVED_LEVEL;
 use izar_consensus::raft::{self, RaftHandle, RaftUnavailableError};
 use izar_scheduler::fleet::FleetView;
 use izar_state::cluster::level::{NEWEST_FEATURE_LEVEL, ProgramVersion};
@@ -53,8 +52,6 @@ struct FeatureLevelVoterShared {
     agents: AgentConnectionPool,
     data_dir: PathBuf,
     started_at: Instant,
-    /// The level that the site had reached after the backup that it was restored from, if its erasures need it.
-    former_level: Option<u16>,
     blockers: watch::Sender<UpgradeBlockers>,
     /// The last report that the group is known to have. Locked from a decision until its report is
     /// applied, so that an earlier agreement cannot overtake a hold.
@@ -68,7 +65,6 @@ impl FeatureLevelVoter {
             agents,
             data_dir: options.data_dir.clone(),
             started_at: Instant::now(),
-            former_level: erasures::pending_level(&options.data_dir),
             blockers: watch::Sender::default(),
             reported: Mutex::default(),
         }))
@@ -119,6 +115,7 @@ impl FeatureLevelVoter {
     /// Returns once the group knows the level that this controller agrees to now.
     pub async fn report_level(&self) -> Result<(), RaftUnavailableError> {
         let raft = &self.0.raft;
+        raft.rise_to_served_level().await?;
         let mut reported = self.0.reported.lock().await;
         let stored = || {
             raft.state()
@@ -149,7 +146,6 @@ impl FeatureLevelVoter {
             agents,
             data_dir,
             started_at,
-            former_level,
             ..
         } = &*self.0;
         // In doubt, the level counts as held, because a rise cannot be undone.
@@ -157,17 +153,14 @@ impl FeatureLevelVoter {
             .await
             .unwrap_or(true);
         let config = raft.config().borrow().clone();
-        // A restored site does not serve before it has repeated its erasures, and its agents may be gone.
-        let agents = if *former_level > Some(raft.state().read(ReplicatedState::level)) {
-            BTreeSet::new()
-        } else {
-            awaited_agents(&agents.fleet(), &config.plan)
-        };
+        let agents = awaited_agents(&agents.fleet(), &config.plan);
         let has_just_restarted =
             raft.origin().incarnation > 1 && started_at.elapsed() < AGENT_RECONNECT_GRACE_PERIOD;
 
         let level = if is_held || has_just_restarted || !agents.is_empty() {
-            raft.state().read(ReplicatedState::level)
+            raft.state()
+                .read(ReplicatedState::level)
+                .max(OLDEST_SERVED_LEVEL)
         } else {
             NEWEST_FEATURE_LEVEL
         };

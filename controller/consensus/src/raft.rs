@@ -26,6 +26,7 @@ use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::quic::{self, QuicEndpoint};
 use izar_common::tasks::spawn_blocking;
 use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::level::OLDEST_SERVED_LEVEL;
 use izar_common::wire::peer::{ForwardedProposal, RaftMessageBatch};
 use izar_common::{events, wire};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -56,13 +57,14 @@ mod read_index;
 pub mod rebuild;
 pub mod reports;
 mod rollback;
+mod served_level;
 mod start;
 mod state_digests;
 pub mod terms;
 mod transport;
 
 use izar_disk::StoreReader;
-use izar_state::cluster::level::{FEATURE_LEVEL_1, ProgramVersion};
+use izar_state::cluster::level::ProgramVersion;
 use izar_state::cluster::members::RaftMembership;
 use izar_state::command::{
     Command, CommandBatch, CommandRejection, CommandReply, ControllerIncarnation,
@@ -228,6 +230,8 @@ pub struct RaftHandle {
     disk_space: Arc<disk_space::DiskSpaceTracker>,
     inbox: Arc<RaftInbox>,
     has_partner: bool,
+    /// Held while this member proposes a step towards the level at which a site serves.
+    rise_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Read access to the flushed state, for snapshots and backups.
@@ -285,30 +289,29 @@ impl RaftHandle {
                 limit,
             }));
         }
-        let needed = command.level();
-        if needed > FEATURE_LEVEL_1 {
-            // This node's own state is enough: the feature level never falls, so every member that applies the command
-            // has reached it before.
-            // A restored site repeats its erasures before a first meeting, so it cannot wait for the partner's level.
-            let precedes_meeting = matches!(command, Command::RepeatErasures(_))
-                && self.state.read(ReplicatedState::is_partner_unmet);
-            let level = if command.is_site_local() || precedes_meeting {
-                self.state.read(ReplicatedState::level)
-            } else {
-                self.state.read(ReplicatedState::shared_feature_level)
-            };
-            if needed > level {
-                return Ok(CommandReply::Rejected(CommandRejection::Level {
-                    needed,
-                    level,
-                }));
-            }
+        if !self.is_at_served_level() {
+            // Boxed, because it is rare, and would make every caller's future larger.
+            Box::pin(self.rise_to_served_level()).await?;
         }
-        let command = match caller::attach_caller(command, &self.state) {
-            Ok(command) => command,
-            Err(rejection) => return Ok(CommandReply::Rejected(rejection)),
+        // This node's own state is enough: the feature level never falls, so every member that applies the command
+        // has reached it before.
+        let needed = command.level();
+        let level = if command.is_site_local() {
+            self.state.read(ReplicatedState::level)
+        } else {
+            self.state.read(ReplicatedState::shared_feature_level)
         };
-        proposer::propose(&self.proposals, command, None).await
+        if needed > level {
+            if level < OLDEST_SERVED_LEVEL {
+                let reason = NotReadyReason::OldData.to_string();
+                return Err(RaftUnavailableError { reason });
+            }
+            return Ok(CommandReply::Rejected(CommandRejection::Level {
+                needed,
+                level,
+            }));
+        }
+        proposer::propose(&self.proposals, caller::attach_caller(command), None).await
     }
 
     /// Whether this controller's configuration names another site. The state knows that only once there is a leader.

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::id::TenantId;
 use izar_common::quic::QuicEndpoint;
 use izar_common::seal::MasterKey;
@@ -98,7 +99,8 @@ impl TextRepairer {
     /// Repairs after the start, and whenever a read finds a text missing. Cancellation-safe.
     pub async fn run(self) {
         let mut fetch_history = LastTextFetchByMember::new();
-        let mut backoff = MIN_TEXT_REPAIR_BACKOFF;
+        let mut backoff = ExponentialBackoff::new(MIN_TEXT_REPAIR_BACKOFF, MAX_TEXT_REPAIR_BACKOFF);
+        let mut delay = backoff.next_delay();
         let mut reported_count = 0;
         loop {
             // After a crash, the state references erased texts until the log has been replayed.
@@ -112,22 +114,23 @@ impl TextRepairer {
             if still_missing.is_empty() {
                 fetch_history.clear();
                 reported_count = 0;
-                backoff = MIN_TEXT_REPAIR_BACKOFF;
+                backoff.reset();
+                delay = backoff.next_delay();
             } else if still_missing.len() > reported_count
-                && (all_responded || backoff == MAX_TEXT_REPAIR_BACKOFF)
+                && (all_responded || delay == MAX_TEXT_REPAIR_BACKOFF)
             {
                 reported_count = still_missing.len();
                 let tenants: BTreeSet<_> = still_missing.values().map(TenantId::as_str).collect();
                 log::error!(texts = still_missing.len(), tenants:?; "stored texts are missing, and no other controller provides them; see docs/operating.md#damage");
             }
 
-            sleep(backoff).await;
+            sleep(delay).await;
             let text_missing = self.raft.text_store().repair_signal.notified();
             if still_missing.is_empty() {
                 text_missing.await;
                 continue;
             }
-            backoff = (2 * backoff).min(MAX_TEXT_REPAIR_BACKOFF);
+            delay = backoff.next_delay();
             if all_responded {
                 let _ = timeout(TEXT_REFETCH_INTERVAL, text_missing).await;
             }

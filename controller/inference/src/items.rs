@@ -185,8 +185,7 @@ impl ProjectItemStore {
         propose_item_command(&self.raft, ItemCommand::Remove { key, project, item }).await
     }
 
-    /// Records for good that a file has been in a knowledge base. Does nothing if the file is gone, or until the
-    /// feature level allows it.
+    /// Records for good that a file has been in a knowledge base. Does nothing if the file is gone.
     pub async fn mark_knowledge_base_file(
         &self,
         project: &ProjectId,
@@ -194,8 +193,7 @@ impl ProjectItemStore {
     ) -> Result<(), Error> {
         let kind = ItemKind::KnowledgeBaseMark;
         let unmarked = self.raft.state().read(|state| {
-            let is_due = state.shared_feature_level() >= kind.level()
-                && !state.has_knowledge_base_mark(project, file);
+            let is_due = !state.has_knowledge_base_mark(project, file);
             state.item(project, file).filter(|_| is_due)
         });
         let Some(file) = unmarked else {
@@ -298,19 +296,6 @@ impl ProjectItemStore {
         self.raft
             .state()
             .read(|state| state.knowledge_base_membership(file))
-    }
-
-    /// Refuses a field while a controller of either site may lack a feature level.
-    pub fn check_feature_level(&self, field: &str, needed: u16) -> Result<(), Error> {
-        let level = self
-            .raft
-            .state()
-            .read(ReplicatedState::shared_feature_level);
-        if level < needed {
-            let reason = CommandRejection::Level { needed, level }.to_string();
-            return Err(Error::unsupported(field, &reason));
-        }
-        Ok(())
     }
 
     /// The keyed digest by which a tenant's content with this SHA-256 is known.
@@ -447,13 +432,9 @@ impl<'a> ProjectItemWriter<'a> {
             bytes: sealed.len() as u32,
             at_ms: 0,
         };
-        let level = items
-            .raft
-            .state()
-            .read(ReplicatedState::shared_feature_level);
         let preconditions = std::mem::take(&mut self.preconditions);
         let command =
-            Command::Items(ItemCommand::Put(part, sealed)).with_preconditions(preconditions, level);
+            Command::Items(ItemCommand::Put(part, sealed)).with_preconditions(preconditions);
         let started_at = Instant::now();
         self.is_proposing = self.parts_written > 0;
         let proposed = propose(&items.raft, command).await;

@@ -105,8 +105,11 @@ fn start_keyring(
     problems: &ProblemRegistry,
 ) -> Keyring {
     let raft = &member.raft;
-    let kms = config.kms.clone().map(|kms| (kms, raft.state().clone()));
-    let keyring = Keyring::new(member.keys.master_key.clone(), kms, problems.clone());
+    let keyring = Keyring::new(
+        member.keys.master_key.clone(),
+        config.kms.clone(),
+        problems.clone(),
+    );
     background.spawn_restarting(
         "kms",
         (keyring.clone(), raft.config()),

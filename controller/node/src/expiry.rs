@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use izar_common::clock::Hlc;
 use izar_consensus::raft::RaftHandle;
+use izar_state::ReplicatedState;
 use tokio::time::sleep;
 
 /// How often the leader checks for something to remove.
@@ -46,12 +47,10 @@ pub async fn run(raft: RaftHandle) {
 /// `round_start`.
 fn next_expiry_time(raft: &RaftHandle, round_start: Hlc) -> Option<Hlc> {
     let is_leader = raft.leadership().borrow().is_leader;
-    let mut at = raft.clock().now();
-    raft.state().read(|state| {
-        if !state.has_replicated_date() {
-            // Below feature level 3, the command's own time decides what expires.
-            at = at.min(Hlc::from_ms(state.date()?.ms));
-        }
-        (is_leader && state.has_expired(at.min(round_start).ms())).then_some(at)
-    })
+    let at = raft.clock().now();
+    // Without the site's date, a wrong clock would decide what expires.
+    let is_due = |state: &ReplicatedState| {
+        state.has_replicated_date() && state.has_expired(at.min(round_start).ms())
+    };
+    (is_leader && raft.state().read(is_due)).then_some(at)
 }

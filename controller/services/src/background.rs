@@ -177,20 +177,12 @@ impl BackgroundRequestService {
             stop: None,
         };
         let command = match user {
-            Some(user)
-                if self
-                    .raft
-                    .state()
-                    .read(ReplicatedState::shared_feature_level)
-                    >= level::FEATURE_LEVEL_3 =>
-            {
-                Command::SubmitForUser {
-                    user,
-                    request,
-                    sealed,
-                }
-            }
-            _ => Command::Submit { request, sealed },
+            Some(user) => Command::SubmitForUser {
+                user,
+                request,
+                sealed,
+            },
+            None => Command::Submit { request, sealed },
         };
         match self.raft.propose(command).await? {
             CommandReply::Done => Ok(turn),

@@ -117,12 +117,6 @@ impl BatchService {
         })
     }
 
-    /// Refuses batches while a controller of either site may not know them.
-    pub fn check_level(&self) -> Result<(), Error> {
-        self.items
-            .check_feature_level("batch", ItemKind::BatchJob.level())
-    }
-
     /// Stores a batch for the file `input`. Its lines count as requests from `address`, and of `user`.
     pub async fn create(
         &self,

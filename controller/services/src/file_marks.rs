@@ -1,6 +1,6 @@
 //! Marks the files of documents that were stored before feature level 5 (`state/items/knowledge_bases/membership`).
 //!
-//! A new document's file gets its mark when it is added. The leader looks for the others once the level allows it, and
+//! A new document's file gets its mark when it is added. The leader looks for the others when it begins to lead, and
 //! again from time to time, because an old backup of a tenant can bring more. Until then, their documents protect them.
 
 use std::time::Duration;
@@ -47,10 +47,9 @@ pub async fn run(raft: &RaftHandle, items: &ProjectItemStore) {
 fn may_mark(raft: &RaftHandle) -> bool {
     let is_leader = raft.leadership().borrow().is_leader;
     is_leader
-        && raft.state().read(|state| {
-            state.shared_feature_level() >= ItemKind::KnowledgeBaseMark.level()
-                && state.site_admission() == SiteAdmission::Open
-        })
+        && raft
+            .state()
+            .read(|state| state.site_admission() == SiteAdmission::Open)
 }
 
 /// Goes from new files to old ones, so that it ends even while more arrive.

@@ -60,13 +60,12 @@ impl FileLookupTagIndexer {
         self.audit.key().digest(tenant, sha256).short()
     }
 
-    /// Whether the leader is going to tag files in this part of a list. Before an upgrade is final, it is not.
+    /// Whether the leader is going to tag files in this part of a list.
     pub fn has_pending_tags(&self, project: &ProjectId, window: &PaginationWindow) -> bool {
         let key = self.key_id();
-        self.raft.state().read(|state| {
-            state.shared_feature_level() >= level::FEATURE_LEVEL_2
-                && !state.untagged_page(project, key, window).is_empty()
-        })
+        self.raft
+            .state()
+            .read(|state| !state.untagged_page(project, key, window).is_empty())
     }
 
     /// Tags files whenever this controller leads, until the future is dropped.
@@ -75,9 +74,7 @@ impl FileLookupTagIndexer {
         let mut failed_at: BTreeMap<ProjectId, Instant> = BTreeMap::new();
         loop {
             sleep(UNTAGGED_FILE_POLL_INTERVAL).await;
-            if !self.raft.leadership().borrow().is_leader
-                || state.read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_2
-            {
+            if !self.raft.leadership().borrow().is_leader {
                 continue;
             }
             failed_at.retain(|_, at| at.elapsed() < FILE_TAGGING_RETRY_BACKOFF);

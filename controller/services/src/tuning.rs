@@ -62,7 +62,7 @@ pub struct TuningJobSpec {
     pub multiplier: f32,
     pub rank: u32,
     pub metadata: Option<std::collections::BTreeMap<String, String>>,
-    /// From feature level 4 on. The file does not own the job, because the adapter holds no traces of it.
+    /// The file does not own the job, because the adapter holds no traces of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub validation_file: Option<ItemId>,
 }

@@ -154,11 +154,11 @@ impl AuditCommand {
             | Self::Hold(..)
             | Self::Release(..)
             | Self::Forwarded(..)
-            | Self::NoteModelKey { .. } => level::FEATURE_LEVEL_1,
-            Self::DescribedCalls { .. } | Self::NoteEstimate(_) | Self::Refusals(..) => {
-                level::FEATURE_LEVEL_4
-            }
-            Self::NoteTruncation(_) => level::FEATURE_LEVEL_5,
+            | Self::NoteModelKey { .. }
+            | Self::DescribedCalls { .. }
+            | Self::NoteEstimate(_)
+            | Self::Refusals(..)
+            | Self::NoteTruncation(_) => level::FEATURE_LEVEL_5,
         }
     }
 

@@ -10,7 +10,7 @@ use izar_common::health::gpu::{GpuHealthHold, GpuRepairAction, GpuRepairOutcome}
 use izar_common::id::{ApiKeyId, DeploymentId, GpuId, Hash, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::ModelManifest;
 use izar_common::tls::Revocation;
-use izar_common::wire::level::{FEATURE_LEVEL_1, FEATURE_LEVEL_4};
+use izar_common::wire::level::{FEATURE_LEVEL_1, FEATURE_LEVEL_2, FEATURE_LEVEL_5};
 use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
@@ -336,14 +336,9 @@ impl Command {
         }
     }
 
-    /// Makes the command conditional on what its proposer has read. Below feature level 4, preconditions cannot be
-    /// checked.
-    pub fn with_preconditions(
-        self,
-        preconditions: Vec<CommandPrecondition>,
-        usable_level: u16,
-    ) -> Self {
-        if preconditions.is_empty() || usable_level < FEATURE_LEVEL_4 {
+    /// Makes the command conditional on what its proposer has read.
+    pub fn with_preconditions(self, preconditions: Vec<CommandPrecondition>) -> Self {
+        if preconditions.is_empty() {
             return self;
         }
         let command = Box::new(self);
@@ -358,10 +353,10 @@ impl Command {
     /// There is no wildcard, so a new command or subcommand does not compile until it has a level.
     pub fn level(&self) -> u16 {
         match self {
-            Command::CreateKey(key) => key.policy.level(),
-            Command::PutProject(project) => project.policy.level(),
-            Command::SetPolicy { policy, .. } => policy.level(),
-            Command::RevokeKey(..)
+            Command::CreateKey(_)
+            | Command::PutProject(_)
+            | Command::SetPolicy { .. }
+            | Command::RevokeKey(..)
             | Command::Undeploy(..)
             | Command::SetPlan { .. }
             | Command::OpenTurn(..)
@@ -374,11 +369,9 @@ impl Command {
             | Command::SetStanding { .. }
             | Command::HoldGpu { .. }
             | Command::ReleaseGpu { .. }
-            | Command::Readmit { .. }
             | Command::NoteBackup(..)
             | Command::OrderRepair { .. }
             | Command::EndRepair { .. }
-            | Command::ReportProgram { .. }
             | Command::DeleteKey(..)
             | Command::RevokeCertificates(..)
             | Command::RehashKey { .. }
@@ -394,9 +387,33 @@ impl Command {
             | Command::Submit { .. }
             | Command::StopBackground { .. }
             | Command::AdoptTurn(..)
-            | Command::RemoveFilter(..) => FEATURE_LEVEL_1,
-            Command::ReleaseTokens(_) => FEATURE_LEVEL_4,
-            Command::PutFilter(filter) => filter.level(),
+            | Command::RemoveFilter(..)
+            | Command::ReleaseTokens(_)
+            | Command::PutFilter(_)
+            | Command::RegisterModel(_)
+            | Command::Erasures(_)
+            | Command::SubmitForUser { .. }
+            | Command::SetOptions { .. }
+            | Command::Deploy(_)
+            | Command::Redeploy { .. }
+            | Command::ClearCache(_)
+            | Command::UpdateMasterKeys(_)
+            | Command::ResealSecrets(_)
+            | Command::Objects(_)
+            | Command::SetNote { .. }
+            | Command::Remove(_)
+            | Command::SetAsleep { .. }
+            | Command::Ageing(_)
+            | Command::Scale(_)
+            | Command::SetGuard { .. }
+            | Command::SetDisplayName { .. }
+            | Command::SetProviderAccess { .. }
+            | Command::SetRoute { .. }
+            | Command::SetSafeguards(_)
+            | Command::SetRollout { .. } => FEATURE_LEVEL_5,
+            // A site with old data may need these to rise to the level at which it serves.
+            Command::ReportProgram { .. } | Command::Readmit { .. } => FEATURE_LEVEL_1,
+            Command::SetMembers(_) => FEATURE_LEVEL_2,
             Command::Sites(command) => command.level(),
             Command::History(command) => command.level(),
             Command::Alerts(command) => command.level(),
@@ -404,46 +421,15 @@ impl Command {
             Command::Items(command) => command.level(),
             Command::Administer { effect, .. } => match effect {
                 AdminCallEffect::Change(command) => command.level(),
-                AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_) => FEATURE_LEVEL_1,
+                AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_) => FEATURE_LEVEL_5,
             },
-            Command::Authorized { command, .. } => command
-                .level()
-                .max(izar_common::wire::level::FEATURE_LEVEL_3),
-            Command::IfUnchanged { command, .. } => command.level().max(FEATURE_LEVEL_4),
-            Command::RegisterModel(manifest) => manifest.level(),
+            Command::Authorized { command, .. } | Command::IfUnchanged { command, .. } => {
+                command.level()
+            }
             Command::RepeatErasures(erasures) => erasures
                 .iter()
                 .map(ErasureRecord::level)
-                .fold(FEATURE_LEVEL_1, u16::max),
-            Command::Erasures(_) | Command::SubmitForUser { .. } => {
-                izar_common::wire::level::FEATURE_LEVEL_3
-            }
-            Command::SetOptions { was, new } => was.level().max(new.options.level()),
-            Command::Deploy(deployment) => deployment.engine.level(),
-            Command::Redeploy { was, deployment } => {
-                was.engine.level().max(deployment.engine.level())
-            }
-            Command::ClearCache(_)
-            | Command::UpdateMasterKeys(_)
-            | Command::ResealSecrets(_)
-            | Command::SetMembers(_)
-            | Command::Objects(_)
-            | Command::SetNote { .. }
-            | Command::Remove(_)
-            | Command::SetAsleep { .. } => izar_common::wire::level::FEATURE_LEVEL_2,
-            Command::Ageing(_)
-            | Command::Scale(_)
-            | Command::SetGuard { .. }
-            | Command::SetDisplayName { .. }
-            | Command::SetProviderAccess { .. }
-            | Command::SetRoute { route: None, .. } => izar_common::wire::level::FEATURE_LEVEL_3,
-            Command::SetRoute {
-                route: Some(route), ..
-            } => route.level(),
-            Command::SetSafeguards(new) => new.level(),
-            Command::SetRollout { rollout, .. } => rollout
-                .as_ref()
-                .map_or(FEATURE_LEVEL_4, |rollout| rollout.level()),
+                .fold(FEATURE_LEVEL_5, u16::max),
         }
     }
 

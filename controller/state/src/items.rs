@@ -119,16 +119,18 @@ impl ItemKind {
             | Self::Progress
             | Self::Checkpoint
             | Self::Adapter { .. }
-            | Self::Failure => level::FEATURE_LEVEL_1,
-            Self::BatchJob
+            | Self::Failure
+            | Self::BatchJob
             | Self::BatchResults
             | Self::BatchStop
             | Self::BatchEnd
             | Self::Image { .. }
-            | Self::Request => level::FEATURE_LEVEL_2,
-            Self::Attributes | Self::Replacement | Self::Settings { .. } => level::FEATURE_LEVEL_3,
-            Self::Withdrawal { .. } => level::FEATURE_LEVEL_4,
-            Self::KnowledgeBaseMark => level::FEATURE_LEVEL_5,
+            | Self::Request
+            | Self::Attributes
+            | Self::Replacement
+            | Self::Settings { .. }
+            | Self::Withdrawal { .. }
+            | Self::KnowledgeBaseMark => level::FEATURE_LEVEL_5,
         }
     }
 
@@ -187,8 +189,7 @@ impl ItemCommand {
     pub(crate) fn level(&self) -> u16 {
         match self {
             Self::Put(part, _) | Self::Import(part, _) => part.item.kind.level(),
-            Self::Abandon(..) | Self::Remove { .. } => level::FEATURE_LEVEL_1,
-            Self::Tag(_) => level::FEATURE_LEVEL_2,
+            Self::Abandon(..) | Self::Remove { .. } | Self::Tag(_) => level::FEATURE_LEVEL_5,
         }
     }
 

@@ -64,7 +64,7 @@ use izar_common::id::{
 };
 use izar_common::tls::{Revocation, RevocationList};
 use izar_common::wire::Extensible;
-use izar_common::wire::level::FEATURE_LEVEL_1;
+use izar_common::wire::level::FEATURE_LEVEL_5;
 pub use izar_filter as filter;
 use izar_tables::BulkRowTable;
 use serde::{Deserialize, Serialize};
@@ -542,6 +542,11 @@ impl audit::AuditEvent {
     /// The feature level that a site must have before it copies this record from its partner.
     pub fn level(&self) -> u16 {
         match self {
+            Self::ItemStored { kind, .. } => kind.level(),
+            Self::Conflict {
+                subject: setting_id,
+                ..
+            } => setting_id.level(),
             Self::TurnOpened { .. }
             | Self::TurnClosed(..)
             | Self::TurnCorrected(..)
@@ -586,24 +591,19 @@ impl audit::AuditEvent {
             | Self::TextKeyDestroyed { .. }
             | Self::ModelKeySent { .. }
             | Self::Checkpoint(..)
-            | Self::ItemRemoved { .. } => FEATURE_LEVEL_1,
-            Self::MasterKeysChanged { .. } => izar_common::wire::level::FEATURE_LEVEL_2,
-            Self::TrailExpired { .. } | Self::SegmentBegun | Self::Scaled { .. } => {
-                izar_common::wire::level::FEATURE_LEVEL_3
-            }
-            Self::UsageEstimated(_) => izar_common::wire::level::FEATURE_LEVEL_4,
-            Self::RefusalsCounted(..) => izar_common::wire::level::FEATURE_LEVEL_4,
-            Self::SiteLeave { .. } | Self::SiteRetired { .. } | Self::PromptTruncated(_) => {
-                izar_common::wire::level::FEATURE_LEVEL_5
-            }
-            Self::KeyCreated { policy, .. } => policy.level(),
-            Self::PolicySet { before, after, .. } => before.level().max(after.level()),
-            Self::ProjectSet { project } => project.policy.level(),
-            Self::ItemStored { kind, .. } => kind.level(),
-            Self::Conflict {
-                subject: setting_id,
-                ..
-            } => setting_id.level(),
+            | Self::ItemRemoved { .. }
+            | Self::MasterKeysChanged { .. }
+            | Self::TrailExpired { .. }
+            | Self::SegmentBegun
+            | Self::Scaled { .. }
+            | Self::UsageEstimated(_)
+            | Self::RefusalsCounted(..)
+            | Self::SiteLeave { .. }
+            | Self::SiteRetired { .. }
+            | Self::PromptTruncated(_)
+            | Self::KeyCreated { .. }
+            | Self::PolicySet { .. }
+            | Self::ProjectSet { .. } => FEATURE_LEVEL_5,
         }
     }
 }

@@ -120,6 +120,11 @@ impl PartnerSiteCommand {
     /// The feature level that the command needs.
     pub(crate) fn level(&self) -> u16 {
         match self {
+            Self::Merge(shipment) => shipment
+                .rows
+                .iter()
+                .map(merge::SiteSharedRow::level)
+                .fold(level::FEATURE_LEVEL_5, u16::max),
             Self::Pair { .. }
             | Self::Meet { .. }
             | Self::Acknowledge(..)
@@ -129,19 +134,17 @@ impl PartnerSiteCommand {
             | Self::StopWaiting(..)
             | Self::DeclareLost(..)
             | Self::Drill(..)
-            | Self::Level(..) => level::FEATURE_LEVEL_1,
-            Self::NoteRival(_) | Self::TakeBack(_) => level::FEATURE_LEVEL_3,
-            Self::Leave(_) | Self::Retire(_) | Self::NoteRetired | Self::NoteComplete(_) => {
-                level::FEATURE_LEVEL_5
-            }
-            Self::Join(_) => level::FEATURE_LEVEL_5,
-            Self::AcceptLack { .. } | Self::AwaitLacks { .. } => level::FEATURE_LEVEL_5,
-            Self::Trails(_) => level::FEATURE_LEVEL_5,
-            Self::Merge(shipment) => shipment
-                .rows
-                .iter()
-                .map(merge::SiteSharedRow::level)
-                .fold(level::FEATURE_LEVEL_1, u16::max),
+            | Self::Level(..)
+            | Self::NoteRival(_)
+            | Self::TakeBack(_)
+            | Self::Leave(_)
+            | Self::Retire(_)
+            | Self::NoteRetired
+            | Self::NoteComplete(_)
+            | Self::Join(_)
+            | Self::AcceptLack { .. }
+            | Self::AwaitLacks { .. }
+            | Self::Trails(_) => level::FEATURE_LEVEL_5,
         }
     }
 

@@ -188,9 +188,7 @@ async fn chat(controller: &Controller) -> anyhow::Result<()> {
     // Only a text of several sectors can be torn.
     let bytes = pick(&mut rand::rng(), &[40, 1_500]);
     let thing = is_stored.then(|| add_thing(controller, turn, owner, root, bytes));
-    // encryption.md: a turn that is stored below level 3 has no user.
     if let Some(index) = thing.filter(|_| root.is_none())
-        && controller.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_3
         && let Some(user) = any_user()
     {
         user.add_to(&mut opening.details.parameters);
@@ -403,15 +401,6 @@ async fn revoke_key(controller: &Controller) -> anyhow::Result<()> {
 async fn use_key(controller: &Controller) -> anyhow::Result<()> {
     let (_, key) = any_key()?;
     let look = Look::now(controller.site, false);
-    // administrators.md: below level 3, only the check after catching up protects a change.
-    if controller
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level)
-        < level::FEATURE_LEVEL_3
-    {
-        data::catch_up(controller).await?;
-    }
     let mut opening = controller.opening(commands::TENANT);
     opening.key = key.id.clone();
     let authority = CallerAndRequiredScope {

@@ -93,9 +93,7 @@ impl Plan {
     pub fn may_lack_date(&self) -> bool {
         let is_clock = |fault: &Fault| matches!(fault, Fault::ClockAhead | Fault::ClockBehind);
         let installs_a_site = self.tasks.iter().any(|task| task.may_install_a_site());
-        self.has_early_faults
-            || self.tasks.contains(&Task::RaiseLevel)
-            || (installs_a_site && self.faults.iter().any(is_clock))
+        self.has_early_faults || (installs_a_site && self.faults.iter().any(is_clock))
     }
 
     fn draw(random: &mut SmallRng) -> Self {

@@ -237,7 +237,7 @@ impl Ledger {
 
     /// Whether an audit record of this age must still exist.
     pub fn is_within_audit_retention(&self, born: Duration) -> bool {
-        // operating.md#clocks: below feature level 3, what is written under a wrong clock ages by that clock.
+        // Until a site has its date, what is written under a wrong clock ages by that clock.
         !self.was_date_unprotected && kernel::now() - born < AUDIT_RETENTION - self.allowance()
     }
 
@@ -300,7 +300,7 @@ impl Ledger {
     }
 
     fn may_have_expired(&self, root: &Thing, look: Look) -> bool {
-        // operating.md#clocks: below feature level 3 the clock decides, and after a restore it hides overdue conversations.
+        // Until a site has its date, the clock decides, and after a restore it hides overdue conversations.
         let goes_by_clock = self.was_date_unprotected
             || (self.has_had_wrong_clock
                 && !look.is_final

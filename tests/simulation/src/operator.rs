@@ -35,7 +35,7 @@ const KEPT_HOURS: u32 = 5_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// The sites begin with their feature level held.
+    /// The sites begin with their feature level held at the last release's.
     RaiseLevel,
     AddController,
     RemoveController,
@@ -83,7 +83,7 @@ pub fn run(world: &World) {
     set_up(world);
     world.is_set_up.store(true, SeqCst);
 
-    // The other tasks need a higher level than the first.
+    // The other tasks wait for the newest level.
     let mut tasks = world.plan.tasks.clone();
     tasks.sort_by_key(|task| *task != Task::RaiseLevel);
     for (done, task) in tasks.iter().enumerate() {

@@ -228,16 +228,13 @@ pub(super) fn commands(frames: &mut Frames) {
             },
         ),
     ] {
-        let level = kind.level();
         let [mut command, ..] = item_commands();
         if let Command::Items(items::ItemCommand::Put(part, _)) = &mut command {
             part.item.kind = kind;
         }
-        assert!(level > 1 && command.level() == level);
         frames.check("batch", label, &batch(&origin, vec![command]));
     }
     let timed = super::rollouts::set_rollout_with(Some(900_000));
-    assert_eq!(timed.level(), 5);
     frames.check(
         "batch",
         "set-rollout-load-time",
@@ -250,7 +247,6 @@ pub(super) fn commands(frames: &mut Frames) {
             ..Policy::default()
         },
     };
-    assert_eq!(reader.level(), 4);
     frames.check(
         "batch",
         "set-policy-documents",

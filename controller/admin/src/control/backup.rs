@@ -60,7 +60,7 @@ pub struct BackupQuery {
     /// Leave out sealed audit segments, which the client stores separately (`/v1/backup/segments`).
     #[serde(default)]
     apart: bool,
-    /// Use format 2, so that a later backup can inherit from this one. Ignored at feature level 1.
+    /// Use format 2, so that a later backup can inherit from this one.
     #[serde(default)]
     chain: bool,
     /// With `chain`: nonces of earlier backups, separated by commas. If possible, inherit from the

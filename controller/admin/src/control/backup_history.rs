@@ -65,17 +65,12 @@ pub fn foreign_backups_alarm(state: &ReplicatedState) -> Option<String> {
 }
 
 impl ControlApi {
-    /// Proposes a change of the site's history directly, not as an administrator's act. Does nothing below the
-    /// command's feature level.
+    /// Proposes a change of the site's history directly, not as an administrator's act.
     pub(super) async fn propose_history_change(
         &self,
         command: BackupLineageCommand,
     ) -> Result<(), Error> {
         let raft = &self.deps.raft;
-        raft.read_index().await?;
-        if raft.state().read(ReplicatedState::level) < command.level() {
-            return Ok(());
-        }
         match raft.propose(Command::History(command)).await? {
             CommandReply::Done => Ok(()),
             CommandReply::Rejected(rejection) => Err(rejection.into()),

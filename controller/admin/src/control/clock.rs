@@ -76,19 +76,8 @@ pub(super) async fn confirm(
         clock_ms,
         keeps_ages: request.keep_ages,
     };
-    if control
-        .deps
-        .raft
-        .state()
-        .read(ReplicatedState::has_replicated_date)
-    {
-        let command = Command::Ageing(SiteClockOrAuditExpiryCommand::Confirm(Extensible(
-            confirmation,
-        )));
-        control.propose(command).await?;
-    } else {
-        control.confirm_locally(confirmation, view.date_ms).await?;
-    }
+    let command = SiteClockOrAuditExpiryCommand::Confirm(Extensible(confirmation));
+    control.propose(Command::Ageing(command)).await?;
     Ok(Json(RetentionClockStatus {
         confirmed: true,
         date_ms: clock_ms,
@@ -105,7 +94,8 @@ impl ControlApi {
         raft.read_index().await?;
         let state_copy = raft.state().read(ReplicatedState::detached_copy);
         let is_checked = |date: &&ReplicatedSiteClock| {
-            !date.is_trusted || clock_ms.is_none_or(|ms| date.agrees_with_clock(ms))
+            state_copy.has_replicated_date()
+                && (!date.is_trusted || clock_ms.is_none_or(|ms| date.agrees_with_clock(ms)))
         };
         let date = state_copy.date().filter(is_checked).ok_or_else(|| {
             Error::Conflict("the clocks are still being checked; try again in a few seconds".into())
@@ -134,31 +124,6 @@ impl ControlApi {
             view.expiring_conversations = counting.await.map_err(counting_error)?;
         }
         Ok(view)
-    }
-
-    /// Below feature level 3, deadlines are times of the clock, and each controller has its own date.
-    async fn confirm_locally(
-        &self,
-        confirmation: ClockConfirmation,
-        old_date_ms: u64,
-    ) -> Result<(), Error> {
-        if confirmation.keeps_ages {
-            return Err(Error::Conflict(
-                "keeping the ages needs feature level 3; finish the upgrade first".into(),
-            ));
-        }
-        self.propose_admin_call(AdminCallEffect::Local {
-            before: format_time(old_date_ms),
-            after: format_time(confirmation.clock_ms),
-        })
-        .await?;
-        self.deps.raft.state().write(|state| {
-            if let Some(mut date) = state.date().cloned() {
-                date.ms = date.ms.min(confirmation.clock_ms);
-                state.set_local_date(date.after_confirmation(confirmation, state.life_number()));
-            }
-        });
-        Ok(())
     }
 }
 

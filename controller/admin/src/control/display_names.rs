@@ -30,19 +30,7 @@ impl ControlApi {
         if name == self.display_name(&owner) {
             return Ok(None);
         }
-
-        // Checked now, so that the rest of the request is not carried out alone.
-        let command = Command::SetDisplayName { of: owner, name };
-        let needed = command.level();
-        let level = self
-            .deps
-            .raft
-            .state()
-            .read(ReplicatedState::shared_feature_level);
-        if level < needed {
-            return Err(CommandRejection::Level { needed, level }.into());
-        }
-        Ok(Some(command))
+        Ok(Some(Command::SetDisplayName { of: owner, name }))
     }
 
     pub(super) fn tenant_view(&self, tenant: &Tenant) -> WithDisplayName<Tenant> {

@@ -118,18 +118,9 @@ pub(super) async fn plan(
         let usable = UsableHardware::of_fleet(fleet);
         (usable.servers, usable.unusable_gpus)
     };
-    let level = control
-        .deps
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level);
-    let inputs = SizingReportOptions {
-        feature_level: Some(level),
-        ..SizingReportOptions::default()
-    };
     let plan = download_plan
         .footprint()
-        .map(|footprint| SizingReport::new(footprint, servers, inputs))
+        .map(|footprint| SizingReport::new(footprint, servers, SizingReportOptions::default()))
         .transpose()
         .map_err(Error::Invalid)?;
     let bytes = checksums::total_bytes(download_plan.files());

@@ -1,19 +1,12 @@
 //! Shows the feature level and what it waits for, and holds or releases it (`izar_cluster::upgrade`).
 
-use std::time::Duration;
-
 use axum::Json;
 use axum::extract::State;
 use izar_admin_types::FeatureLevelStatus;
 use izar_state::cluster::level::{NEWEST_FEATURE_LEVEL, ProgramVersion};
-use tokio::time::{Instant, sleep};
 
 use super::error::Error;
 use super::{ControlApi, ControlApiState};
-
-/// How long a cluster that has just started may take to reach its level.
-const LEVEL_RISE_TIMEOUT: Duration = Duration::from_secs(3);
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn show(State(control): ControlApiState) -> Json<FeatureLevelStatus> {
     Json(control.level_status())
@@ -66,19 +59,6 @@ impl ControlApi {
             }
         }
         view
-    }
-
-    /// The usable level, for a choice that is stored for good. Waits briefly if the level may be about to rise.
-    pub(super) async fn settled_feature_level(&self) -> u16 {
-        let deadline = Instant::now() + LEVEL_RISE_TIMEOUT;
-        loop {
-            let status = self.level_status();
-            let may_rise = status.usable < NEWEST_FEATURE_LEVEL && status.held_by.is_empty();
-            if !may_rise || Instant::now() >= deadline {
-                return status.usable;
-            }
-            sleep(LEVEL_POLL_INTERVAL).await;
-        }
     }
 
     async fn set_level_hold(&self, is_held: bool) -> Result<Json<FeatureLevelStatus>, Error> {

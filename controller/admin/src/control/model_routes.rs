@@ -123,7 +123,7 @@ async fn propose_route(
 }
 
 /// Separates the hosted models from the deployments, and checks them. A single one that is the only target, or the last
-/// fall-back, gets the form that feature level 3 knows.
+/// fall-back, is stored as `hosted`.
 fn classify_hosted_models(
     control: &ControlApi,
     config: &ReplicatedConfig,

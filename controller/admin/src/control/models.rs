@@ -120,12 +120,6 @@ pub(super) async fn import_and_register(
     let progress = control.import_progress.clone();
     progress.send_replace(ImportProgress::default());
     let peer_space = control.peer_disk_space().await;
-    // The echo model is the same at every level, so it need not wait for one.
-    let feature_level = if matches!(source, ModelImportSource::Files { .. }) {
-        Some(control.settled_feature_level().await)
-    } else {
-        None
-    };
     let name = request.name;
     let store = control.deps.blob_store.clone();
     // Until the model is registered, the store would treat its files as unused and delete them.
@@ -141,7 +135,6 @@ pub(super) async fn import_and_register(
                     peer_space,
                     progress,
                     key,
-                    feature_level,
                     ..*options
                 },
                 &store,

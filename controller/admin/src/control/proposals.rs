@@ -141,18 +141,13 @@ pub(super) async fn retry_on_conflict<T, F: Future<Output = Result<T, Error>>>(
 
 impl ControlApi {
     /// Like [`Self::propose`], for a command that was computed from the values in `preconditions`. The state refuses
-    /// the command if one of them has changed, provided that the feature level supports preconditions.
+    /// the command if one of them has changed.
     pub(super) async fn propose_if_unchanged(
         &self,
         preconditions: Vec<CommandPrecondition>,
         command: Command,
     ) -> Result<(), Error> {
-        let level = self
-            .deps
-            .raft
-            .state()
-            .read(ReplicatedState::shared_feature_level);
-        self.propose(command.with_preconditions(preconditions, level))
+        self.propose(command.with_preconditions(preconditions))
             .await
     }
 

@@ -27,9 +27,6 @@ use super::{ControlApi, ControlApiState};
 pub(super) const API_SCOPES_WITHOUT_DATA_ACCESS: [ApiOperationScope; 2] =
     [ApiOperationScope::Models, ApiOperationScope::Usage];
 
-/// How long the first key of a cluster waits for the feature level, which rises just after the start.
-const FEATURE_LEVEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Change {
@@ -98,25 +95,13 @@ impl ControlApi {
         )
     }
 
-    /// Turns separation on if the cluster is new. One that stays at the first feature level cannot store
-    /// that, and `izar doctor` then says that it is off.
+    /// Turns separation on if the cluster is new.
     pub(super) async fn enable_separation_if_new(&self) -> Result<(), Error> {
         let raft = &self.deps.raft;
-        let is_ready = |state: &ReplicatedState| {
-            !state.is_new_cluster() || state.shared_feature_level() >= level::FEATURE_LEVEL_2
-        };
-        let mut applied = raft.watch_applied_index();
-        let ready =
-            async { while !raft.state().read(is_ready) && applied.changed().await.is_ok() {} };
-        if tokio::time::timeout(FEATURE_LEVEL_WAIT_TIMEOUT, ready)
-            .await
-            .is_ok()
-            && raft.state().read(ReplicatedState::is_new_cluster)
-        {
+        if raft.state().read(ReplicatedState::is_new_cluster) {
             // An administrator may be turning it off at this moment.
-            let level = raft.state().read(ReplicatedState::shared_feature_level);
             let command = set_separation_command(true)
-                .with_preconditions(vec![CommandPrecondition::NoSafeguards], level);
+                .with_preconditions(vec![CommandPrecondition::NoSafeguards]);
             raft.propose(command).await?;
         }
         Ok(())

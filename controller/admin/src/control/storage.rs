@@ -89,11 +89,7 @@ impl ControlApi {
             .controllers
             .iter()
             .filter(|(node, _)| **node != self.deps.raft.origin().node)
-            .filter_map(|(_, reading)| {
-                reading
-                    .as_ref()
-                    .map_or(Some(0), |reading| reading.indexes_purged)
-            })
+            .map(|(_, reading)| reading.as_ref().map_or(0, |reading| reading.indexes_purged))
             .fold(
                 self.deps
                     .knowledge_service

@@ -42,7 +42,6 @@ const EXAM_TIMEOUT: Duration = Duration::from_secs(15);
 const JUDGEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const NO_ANSWER_MESSAGE: &str = "the other site does not answer";
-const OLD_PARTNER_MESSAGE: &str = "a site runs a version before 0.5.0, which cannot be asked";
 
 /// What a controller remembers between checks.
 #[derive(Default)]
@@ -81,12 +80,6 @@ pub(super) async fn set_acceptance(
     let LackAcceptance { lack, accepted } = read_json(body).await?;
     control.linearizable_config().await?;
     let state = control.deps.raft.state();
-    // Also while the other site counts as lost, because it must read the row when it returns.
-    let partner_level = |state: &ReplicatedState| Some(state.partner()?.level);
-    let needed = level::FEATURE_LEVEL_5;
-    if let Some(level) = state.read(partner_level).filter(|level| *level < needed) {
-        return Err(CommandRejection::Level { needed, level }.into());
-    }
     if !state.read(|state| state.has_decided_on_lack(&lack)) {
         let verdicts = control.check_survival().await;
         let mut current = verdicts.iter().flat_map(|verdict| &verdict.lacks);
@@ -248,10 +241,7 @@ impl ControlApi {
     }
 
     fn why_unanswered(&self) -> &'static str {
-        let link = &self.deps.partner_link;
-        if link.is_partner_too_old_to_ask() {
-            OLD_PARTNER_MESSAGE
-        } else if link.can_reach_partner() {
+        if self.deps.partner_link.can_reach_partner() {
             "a controller did not answer in time"
         } else {
             NO_ANSWER_MESSAGE

@@ -219,58 +219,11 @@ pub async fn erase_tenant(
             add_audit_texts_and_holds(state, &config, project, &mut summary);
         });
     }
-    // Before level 3, each project that this site knows is erased by its own commands.
-    let is_one_command = control
-        .deps
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level)
-        >= level::FEATURE_LEVEL_3;
-    let is_by_project = !dry_run && !is_one_command;
-    for project in config.projects.keys().cloned() {
-        let erasable = control
-            .deps
-            .raft
-            .state()
-            .read(|state| state.count_erasable(&tenant, &project));
-        summary.contexts += erasable;
-        let command = if tenant_projects.contains(&project) {
-            Command::Erase {
-                project,
-                turn: None,
-            }
-        } else if erasable > 0 {
-            // The other site has given this project name to another tenant.
-            Command::RepeatErasures(vec![ErasureRecord {
-                tenant: tenant.clone(),
-                project,
-                turn: None,
-                at_ms: control.deps.raft.clock().now().ms(),
-                expires_ms: u64::MAX,
-            }])
-        } else {
-            continue;
-        };
-        if is_by_project {
-            control.propose(command).await?;
-        }
+    for project in config.projects.keys() {
+        let state = control.deps.raft.state();
+        summary.contexts += state.read(|state| state.count_erasable(&tenant, project));
     }
-    for project in tenant_projects.into_iter().filter(|_| is_by_project) {
-        // After an erasure under a clock that was ahead, ids have that time.
-        let raft = &control.deps.raft;
-        let earliest_ms = raft.state().read(|state| state.earliest_item_ms(&project));
-        let items = ErasureRecord {
-            tenant: tenant.clone(),
-            project,
-            turn: Some(ERASE_ALL_ITEMS_ID),
-            at_ms: raft.clock().now().ms().max(earliest_ms),
-            expires_ms: u64::MAX,
-        };
-        control
-            .propose(Command::RepeatErasures(vec![items]))
-            .await?;
-    }
-    if !dry_run && is_one_command {
+    if !dry_run {
         control
             .propose(Command::Erasures(
                 izar_state::retention::ErasureCommand::Tenant(tenant),

@@ -186,12 +186,6 @@ impl ProjectEndUser {
     async fn find(control: &ControlApi, project: String, name: &str) -> Result<Self, Error> {
         let user = parse_user_name(name)?;
         let config = control.linearizable_config().await?;
-        // Below this level, stored turns have no users, and finding none would mislead.
-        let level = control.deps.raft.state().read(ReplicatedState::level);
-        let needed = izar_common::wire::level::FEATURE_LEVEL_3;
-        if level < needed {
-            return Err(CommandRejection::Level { needed, level }.into());
-        }
         let Some(found) = config.projects.get(project.as_str()) else {
             return Err(CommandRejection::UnknownProject(project).into());
         };

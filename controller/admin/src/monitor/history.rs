@@ -9,7 +9,7 @@ use izar_common::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::ControllerHealthReading;
-use super::latencies::{CoarseLatencyCounts, LatencyBucketCounts};
+use super::latencies::LatencyBucketCounts;
 
 /// Intervals that are kept: ten minutes.
 const MAX_TRAFFIC_INTERVALS: usize = 300;
@@ -31,9 +31,7 @@ pub struct TrafficCounters {
     /// Times to the first token, by deployment.
     #[serde(rename = "first_token_us")]
     pub first_token: BTreeMap<String, LatencyBucketCounts>,
-    #[serde(rename = "first_token")]
-    pub coarse_first_token: BTreeMap<String, CoarseLatencyCounts>,
-    /// Those times for each 1,000 tokens of a prompt that has more. Versions before 0.5.0 send none.
+    /// Those times for each 1,000 tokens of a prompt that has more.
     #[serde(rename = "scaled_first_token_us")]
     pub scaled_first_token: BTreeMap<String, LatencyBucketCounts>,
     /// By [`RouteTargetCounters::key`].
@@ -50,8 +48,6 @@ pub struct RouteTargetCounters {
     pub passed_on: u64,
     #[serde(rename = "first_token_us")]
     pub first_token: LatencyBucketCounts,
-    #[serde(rename = "first_token")]
-    pub coarse_first_token: CoarseLatencyCounts,
 }
 
 /// The site's traffic between two snapshots.
@@ -151,9 +147,6 @@ impl TrafficCounters {
             .first_token_seconds
             .for_each_series(|labels, histogram| {
                 let latencies = LatencyBucketCounts::from_histogram(histogram);
-                traffic
-                    .coarse_first_token
-                    .insert(labels[0].to_owned(), latencies.to_coarse());
                 traffic.first_token.insert(labels[0].to_owned(), latencies);
             });
         metrics
@@ -181,25 +174,8 @@ impl TrafficCounters {
                     .entry(RouteTargetCounters::key(labels[0], labels[1]))
                     .or_default();
                 routed.first_token = LatencyBucketCounts::from_histogram(histogram);
-                routed.coarse_first_token = routed.first_token.to_coarse();
             });
         traffic
-    }
-
-    /// Fills in the times of a controller that sent only coarse ones, or no scaled ones.
-    pub fn estimate_missing_latencies(&mut self) {
-        for (deployment, coarse) in std::mem::take(&mut self.coarse_first_token) {
-            let times = self.first_token.entry(deployment);
-            times.or_insert_with(|| coarse.estimate());
-        }
-        if self.scaled_first_token.is_empty() {
-            self.scaled_first_token.clone_from(&self.first_token);
-        }
-        for routed in self.routed.values_mut() {
-            if routed.first_token.count() == 0 {
-                routed.first_token = routed.coarse_first_token.estimate();
-            }
-        }
     }
 
     /// The times to the first token of all deployments.
@@ -224,7 +200,6 @@ impl TrafficCounters {
             tokens: self.tokens.saturating_sub(before.tokens),
             client_errors: self.client_errors.saturating_sub(before.client_errors),
             first_token: latencies_since(&self.first_token, &before.first_token),
-            coarse_first_token: BTreeMap::new(),
             scaled_first_token: latencies_since(
                 &self.scaled_first_token,
                 &before.scaled_first_token,
@@ -351,24 +326,19 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_right_and_estimated_for_an_older_controller() {
-        for (ms, estimate_ms) in [(30, 37.5), (2_600, 3_750.0), (4_600, 3_750.0)] {
+    fn quantiles_are_right_after_they_were_sent() {
+        for ms in [30, 2_600, 4_600] {
             let metrics = ControllerMetrics::default();
             let histogram = metrics.first_token_seconds.with_labels(&["m"]);
             histogram.observe(Duration::from_millis(ms));
-            let mut sent = serde_json::json!(TrafficCounters::from_metrics(&metrics));
-            for expected_ms in [ms as f64, estimate_ms] {
-                let mut traffic: TrafficCounters = serde_json::from_str(&sent.to_string()).unwrap();
-                traffic.estimate_missing_latencies();
-                let shown_ms = traffic
-                    .total_first_token_latencies()
-                    .quantile(0.95)
-                    .unwrap()
-                    * 1e3;
-                assert!((shown_ms / expected_ms - 1.0).abs() < 0.04, "{shown_ms}");
-                assert_eq!(traffic.scaled_first_token, traffic.first_token);
-                sent.as_object_mut().unwrap().remove("first_token_us");
-            }
+            let sent = serde_json::to_string(&TrafficCounters::from_metrics(&metrics)).unwrap();
+            let traffic: TrafficCounters = serde_json::from_str(&sent).unwrap();
+            let shown_ms = traffic
+                .total_first_token_latencies()
+                .quantile(0.95)
+                .unwrap()
+                * 1e3;
+            assert!((shown_ms / ms as f64 - 1.0).abs() < 0.04, "{shown_ms}");
         }
     }
 }

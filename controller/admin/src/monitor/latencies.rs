@@ -3,17 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use izar_cluster::metrics::{Histogram, LONG_LATENCY_BUCKETS};
+use izar_cluster::metrics::Histogram;
 use izar_history::distribution::{ValueHistogram, bucket_midpoint};
 use serde::{Deserialize, Serialize};
 
 /// The counts of a [`ValueHistogram`] of microseconds, by bucket. No count is zero.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencyBucketCounts(BTreeMap<u32, u64>);
-
-/// The counts by the bounds of [`LONG_LATENCY_BUCKETS`], and beyond the last. Versions before 0.4.0 know only these.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct CoarseLatencyCounts(Vec<u64>);
 
 impl LatencyBucketCounts {
     pub fn from_histogram(histogram: &Histogram) -> Self {
@@ -53,31 +49,5 @@ impl LatencyBucketCounts {
             *count = count.saturating_sub(before.0.get(us).copied().unwrap_or(0));
             *count > 0
         });
-    }
-
-    pub(super) fn to_coarse(&self) -> CoarseLatencyCounts {
-        let mut counts = vec![0; LONG_LATENCY_BUCKETS.len() + 1];
-        for (&us, count) in &self.0 {
-            counts[LONG_LATENCY_BUCKETS.partition_point(|bound| bound * 1e6 < f64::from(us))] +=
-                count;
-        }
-        CoarseLatencyCounts(counts)
-    }
-}
-
-impl CoarseLatencyCounts {
-    /// Takes each time to be in the middle of its bucket.
-    pub(super) fn estimate(&self) -> LatencyBucketCounts {
-        let mut latencies = LatencyBucketCounts::default();
-        let mut lower = 0.0;
-        for (count, upper) in self.0.iter().zip(
-            LONG_LATENCY_BUCKETS
-                .iter()
-                .chain(LONG_LATENCY_BUCKETS.last()),
-        ) {
-            latencies.record(Duration::from_secs_f64((lower + upper) / 2.0), *count);
-            lower = *upper;
-        }
-        latencies
     }
 }

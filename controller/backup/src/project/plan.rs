@@ -239,7 +239,7 @@ impl RestorePlanner<'_> {
     fn knowledge_base_mark(&self, file: &ProjectItem, new_id: ItemId) -> Option<ItemCopy> {
         let kind = ItemKind::KnowledgeBaseMark;
         let site = self.input.site;
-        if !self.knowledge_base_files.contains(&file.id) || site.feature_level < kind.level() {
+        if !self.knowledge_base_files.contains(&file.id) {
             return None;
         }
         let item = ProjectItem {

@@ -13,8 +13,6 @@ pub struct RunningSite {
     pub state: ReplicatedState,
     /// Whether items may still come from the other site. A lost one can return with them, until it is retired.
     pub(super) may_get_partner_items: bool,
-    /// The level that both sites know.
-    pub(super) feature_level: u16,
     history: Option<SiteBackupLineage>,
     key_ids: BTreeSet<ApiKeyId>,
 }
@@ -24,7 +22,6 @@ impl RunningSite {
         Self {
             state: state.detached_copy(),
             may_get_partner_items: state.partner().is_some() && !state.is_partner_expected(),
-            feature_level: state.shared_feature_level(),
             history: state.history().cloned(),
             key_ids: state.config_snapshot().keys.keys().cloned().collect(),
         }

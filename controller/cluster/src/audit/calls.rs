@@ -111,20 +111,12 @@ impl AuditedCallQueue {
             return;
         }
         let copies = calls.iter().cloned();
-        let command =
-            if raft.state().read(ReplicatedState::shared_feature_level) >= level::FEATURE_LEVEL_4 {
-                AuditCommand::DescribedCalls {
-                    calls: copies
-                        .map(|pending| (pending.call, Extensible(pending.facts)))
-                        .collect(),
-                    omitted,
-                }
-            } else {
-                AuditCommand::Calls {
-                    calls: copies.map(|pending| pending.call).collect(),
-                    omitted,
-                }
-            };
+        let command = AuditCommand::DescribedCalls {
+            calls: copies
+                .map(|pending| (pending.call, Extensible(pending.facts)))
+                .collect(),
+            omitted,
+        };
         if raft.propose(Command::Audit(command)).await.is_err() {
             let mut waiting = self.lock();
             waiting.omitted += omitted;

@@ -60,7 +60,7 @@ pub struct AuditExportManifestEntry {
     pub signed: u64,
     /// The SHA-256 of `NAME.leaves`.
     pub leaves: Hash,
-    /// Only for the site's own trail, from feature level 3 on.
+    /// Only for the site's own trail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub beginning: Option<RetainedTrailStart>,
     /// The ranges that were not copied because they had expired, or are also part of another life's trail.

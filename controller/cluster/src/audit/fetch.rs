@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::blob;
 use izar_common::id::{NodeId, NodeRole};
 use izar_common::manifest::ManifestFileEntry;
@@ -32,7 +33,8 @@ pub async fn run(raft: RaftHandle, endpoint: Arc<QuicEndpoint>) {
 
 /// Fetches segments until none is missing. A member that has all of them seals later ones itself.
 async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raft: &RaftHandle) {
-    let mut backoff = AUDIT_SEGMENT_FETCH_BACKOFF_RANGE.0;
+    let (first_delay, longest_delay) = AUDIT_SEGMENT_FETCH_BACKOFF_RANGE;
+    let mut backoff = ExponentialBackoff::new(first_delay, longest_delay);
     let mut has_warned = false;
     loop {
         let missing = match disk.missing_segments() {
@@ -52,13 +54,13 @@ async fn fetch_missing_segments(disk: &StoreReader, endpoint: &QuicEndpoint, raf
         if fetched > 0 {
             log::info!(segments = fetched; "fetched audit segments from other controllers");
         }
+        let delay = backoff.next_delay();
         // At first, the other controllers may still be starting.
-        if unavailable > 0 && backoff == AUDIT_SEGMENT_FETCH_BACKOFF_RANGE.1 && !has_warned {
+        if unavailable > 0 && delay == longest_delay && !has_warned {
             has_warned = true;
             log::warn!(segments = unavailable; "audit segments are missing here, and no other controller has them");
         }
-        tokio::time::sleep(backoff).await;
-        backoff = (2 * backoff).min(AUDIT_SEGMENT_FETCH_BACKOFF_RANGE.1);
+        tokio::time::sleep(delay).await;
     }
 }
 

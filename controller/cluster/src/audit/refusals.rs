@@ -36,9 +36,6 @@ impl RefusedRequestCounter {
 
     /// Records what has been counted so far. Cancellation-safe.
     pub async fn flush(&self, raft: &RaftHandle) {
-        if raft.state().read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_4 {
-            return;
-        }
         let records = self.lock().record_count();
         for _ in 0..records {
             let Some(refusals) = self.lock().next_record() else {

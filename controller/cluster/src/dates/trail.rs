@@ -42,10 +42,7 @@ impl SiteClockTracker {
     ) -> anyhow::Result<()> {
         let state = self.raft.state();
         // A restored site may lack a legal hold that the other one knows.
-        if !self.is_leader()
-            || state.read(ReplicatedState::is_catching_up)
-            || state.read(ReplicatedState::shared_feature_level) < level::FEATURE_LEVEL_3
-        {
+        if !self.is_leader() || state.read(ReplicatedState::is_catching_up) {
             return Ok(());
         }
         let outline = self.read_trail_outline().await?;

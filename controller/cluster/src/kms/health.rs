@@ -101,7 +101,7 @@ impl Keyring {
     }
 
     fn labels_in_use(&self, config: &ReplicatedConfig) -> BTreeSet<String> {
-        let for_imports = self.0.kms.iter().map(|(settings, _)| settings.key.clone());
+        let for_imports = self.0.kms.iter().map(|settings| settings.key.clone());
         let of_models = config
             .models
             .values()

@@ -70,7 +70,7 @@ pub(super) struct PartnerContactHistory {
     pub leader: Option<PartnerConnection>,
     /// When any of its controllers last responded, even with the wrong secrets.
     pub last_seen: Option<Instant>,
-    /// Rivals that the replicated state does not list yet. That needs a quorum and feature level 3.
+    /// Rivals that the replicated state does not list yet. That needs a quorum.
     pub unrecorded_rivals: BTreeSet<SiteLife>,
     /// The latest problem of each activity.
     problems: BTreeMap<String, PartnerLinkProblem>,
@@ -250,8 +250,7 @@ impl PartnerLinkShared {
     /// Learns the partner's members from one of them. Never returns.
     async fn poll_members(&self, connection: &PeerConnection) {
         loop {
-            if connection.level() >= level::FEATURE_LEVEL_2
-                && self.check_accepted(connection.stable_id()).await.is_ok()
+            if self.check_accepted(connection.stable_id()).await.is_ok()
                 && let Ok(PartnerResponse::Controllers(list)) =
                     protocol::send_request(connection, &PartnerRequest::Controllers).await
             {
@@ -313,7 +312,7 @@ impl PartnerLinkShared {
         &self,
         connection: &PeerConnection,
     ) -> Result<PartnerConnection, PartnerRequestError> {
-        self.check_not_retired(connection)?;
+        self.check_not_retired()?;
         let polled_at = Instant::now();
         let polled_ms = wall_ms();
         let PartnerResponse::Standing(status) =

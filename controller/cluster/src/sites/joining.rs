@@ -2,7 +2,7 @@
 //! is older. `izar_state::sites::joining` has the rules.
 
 use izar_backup::erasures;
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::sites::joining::FirstMeeting;
 use izar_state::sites::{PartnerSiteCommand, SiteLife};
@@ -12,7 +12,7 @@ use super::contacts::PartnerConnection;
 use super::protocol::{self, PartnerRequest, PartnerRequestError, PartnerResponse};
 
 impl PartnerLinkShared {
-    /// The command with which a site at feature level 5 or later meets its first partner.
+    /// The command with which a site meets its first partner.
     pub(super) async fn join_command(
         &self,
         life: SiteLife,
@@ -47,23 +47,6 @@ impl PartnerLinkShared {
         })))
     }
 
-    /// Below feature level 5, a site cannot yield, so its settings would replace an older partner's. A new site may be
-    /// there only for a moment, as after a restart or until all its controllers run.
-    pub(super) async fn check_meeting_without_yielding(
-        &self,
-        contact: &PartnerConnection,
-    ) -> Result<(), PartnerRequestError> {
-        let is_at_risk = |state: &ReplicatedState| {
-            state.level() < contact.status.level && state.first_setting_ms().is_some()
-        };
-        if self.raft.state().read(is_at_risk) && self.is_partner_older(contact).await? {
-            return Err(PartnerRequestError::other(
-                "this site has settings of its own, so it joins once it is at feature level 5; see: izar level",
-            ));
-        }
-        Ok(())
-    }
-
     /// Responds to [`PartnerRequest::FirstSetting`].
     pub(super) async fn first_setting(&self) -> Result<PartnerResponse, PartnerRequestError> {
         self.raft
@@ -79,9 +62,6 @@ impl PartnerLinkShared {
         contact: &PartnerConnection,
     ) -> Result<bool, PartnerRequestError> {
         let state = self.raft.state();
-        if contact.connection.level() < level::FEATURE_LEVEL_5 {
-            return Ok(state.read(|state| seems_older(contact, state)));
-        }
         match protocol::send_request(&contact.connection, &PartnerRequest::FirstSetting).await? {
             PartnerResponse::FirstSetting(first_ms) => {
                 Ok(state.read(|state| state.is_younger_than(first_ms, contact.ahead_ms)))
@@ -89,14 +69,4 @@ impl PartnerLinkShared {
             _ => Err(PartnerRequestError::Version),
         }
     }
-}
-
-/// Judges a partner that cannot be asked. It is older if it knew an earlier installation of this site, or has the longer
-/// audit trail. All of that trail is in its backlog, because this site has acknowledged nothing.
-fn seems_older(contact: &PartnerConnection, state: &ReplicatedState) -> bool {
-    let status = &contact.status;
-    let own_life = state.partner().and_then(|partner| partner.own_life);
-    let knew_another_life = status.first_met.is_some() && status.first_met != own_life;
-    let was_restored = state.life_number() > 1;
-    !was_restored && (knew_another_life || status.backlog.records > state.audit_seq())
 }

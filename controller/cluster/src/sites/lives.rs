@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use izar_common::id::NodeRole;
-use izar_common::wire::level;
+use izar_common::wire::level::OLDEST_SERVED_LEVEL;
 use izar_state::ReplicatedState;
 use izar_state::partner::PartnerSite;
 use izar_state::sites::{PartnerSiteCommand, SiteLife};
@@ -91,7 +91,6 @@ impl PartnerLinkShared {
             }
             let unrecorded = self.contacts.history().unrecorded_rivals.first().copied();
             if let Some(life) = unrecorded
-                && self.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_3
                 && propose(&self.raft, PartnerSiteCommand::NoteRival(life))
                     .await
                     .is_ok()
@@ -163,7 +162,8 @@ impl PartnerLinkShared {
         }
         let accepted = partner.met.last().and_then(|life| self.contact_of(*life));
         match accepted.map(|contact| contact.status.level) {
-            Some(level) if level != partner.level => {
+            // A partner with old data is about to rise.
+            Some(level) if level != partner.level && level >= OLDEST_SERVED_LEVEL => {
                 propose(&self.raft, PartnerSiteCommand::Level(level)).await
             }
             _ => Ok(()),
@@ -176,12 +176,8 @@ impl PartnerLinkShared {
         life: SiteLife,
         contact: &PartnerConnection,
     ) -> Result<PartnerSiteCommand, PartnerRequestError> {
-        let own_level = self.raft.state().read(ReplicatedState::level);
         if partner.met.is_empty() {
-            if own_level >= level::FEATURE_LEVEL_5 {
-                return self.join_command(life, contact).await;
-            }
-            self.check_meeting_without_yielding(contact).await?;
+            return self.join_command(life, contact).await;
         }
         Ok(PartnerSiteCommand::Meet {
             was: partner.met.last().copied(),

@@ -36,15 +36,13 @@ pub enum PartnerRequest {
         fault: DrillFault,
         seconds: u64,
     },
-    /// Level 2.
     Controllers,
-    /// Level 5. When was its oldest setting made?
+    /// When was its oldest setting made?
     FirstSetting,
-    /// A question about carrying on alone, as JSON. Level 5.
+    /// A question about carrying on alone, as JSON.
     Survival(String),
-    /// Level 5.
     Trails(Extensible<TrailReturn>),
-    /// Level 5. What is the hash of the record with this number in its own trail?
+    /// What is the hash of the record with this number in its own trail?
     RecordHash(u64),
 }
 
@@ -54,7 +52,6 @@ pub enum PartnerStatusQuery {
     Status,
     Erasures,
     Explain(TurnId),
-    /// Needs feature level 2.
     MasterKey,
 }
 

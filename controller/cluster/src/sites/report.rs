@@ -140,10 +140,7 @@ impl PartnerSiteLink {
             let partner = state.partner()?;
             let lives = best.as_ref().and_then(|best| best.status.lives);
             let connected = lives.is_some_and(|lives| Some(lives.reversed()) == partner.lives());
-            let mut outgoing = match &self.link {
-                Some(link) => link.backlog(state),
-                None => ReplicationBacklog::of(state, self.raft.clock().now().ms()),
-            };
+            let mut outgoing = ReplicationBacklog::of(state, self.raft.clock().now().ms());
             if !connected {
                 outgoing.lag_ms = outgoing.lag_ms.max(last.as_ref().map_or(0, age_ms));
             }
@@ -190,7 +187,6 @@ impl PartnerLinkShared {
                 report.site
             ));
         }
-        problems.extend(self.trail_return_problem());
         let contacts = self.contacts.by_node();
         if !contacts.is_empty() && self.contacts.best().is_none() {
             problems.push(format!("site {} answers, but has no quorum", report.site));

@@ -15,6 +15,7 @@ use izar_state::audit;
 use izar_state::base::text::SealedTextId;
 use izar_state::partner::PartnerReplicationFeed;
 use izar_state::sites::feed::CrossSiteRowBatch;
+use izar_state::sites::feed::ReplicationBacklog;
 use izar_state::sites::merge::SiteSharedRow;
 use izar_state::sites::{CrossSiteRejection, PartnerSiteCommand};
 use tokio::task::{JoinSet, block_in_place};
@@ -57,7 +58,7 @@ impl PartnerLinkShared {
         mut rx: StreamReceiver,
     ) -> anyhow::Result<()> {
         let connection_id = connection.stable_id();
-        let admitted = self.check_not_retired(&connection);
+        let admitted = self.check_not_retired();
         if stream_kind == StreamKind::Blob {
             admitted?;
             self.check_accepted(connection_id).await?;
@@ -253,7 +254,7 @@ impl PartnerLinkShared {
                 heads: partner
                     .map(|partner| partner.feeds.map(|feed| feed.head))
                     .unwrap_or_default(),
-                backlog: self.backlog(state),
+                backlog: ReplicationBacklog::of(state, self.raft.clock().now().ms()),
                 revoked: config
                     .revoked
                     .iter()

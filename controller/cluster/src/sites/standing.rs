@@ -153,21 +153,13 @@ impl PartnerLinkShared {
         }
     }
 
-    /// Refuses the controller at the other end if its site is retired.
-    pub(super) fn check_not_retired(
-        &self,
-        connection: &PeerConnection,
-    ) -> Result<(), PartnerRequestError> {
+    /// Refuses the partner's controllers if their site is retired.
+    pub(super) fn check_not_retired(&self) -> Result<(), PartnerRequestError> {
         let site = &self.settings.site;
         if !self.is_partner_retired() {
             return Ok(());
         }
-        let rejection = CrossSiteRejection::Retired(site.clone());
-        Err(if connection.level() >= level::FEATURE_LEVEL_5 {
-            rejection.into()
-        } else {
-            PartnerRequestError::other(rejection)
-        })
+        Err(CrossSiteRejection::Retired(site.clone()).into())
     }
 
     /// Whether the site in this controller's settings is retired.
@@ -213,8 +205,7 @@ impl PartnerLinkShared {
             // A time in the future was stored by a wrong clock.
             let stored = state.recovery_point().complete_ms;
             let is_newer = stored.is_none_or(|stored_ms| stored_ms < ms || stored_ms > wall_ms());
-            (state.level() >= level::FEATURE_LEVEL_5 && is_valid && !is_fixed && is_newer)
-                .then_some(ms.min(wall_ms()))
+            (is_valid && !is_fixed && is_newer).then_some(ms.min(wall_ms()))
         })
     }
 }

@@ -44,12 +44,6 @@ impl PartnerSiteLink {
         }
     }
 
-    /// Whether a connected controller of the partner is too old to be asked.
-    pub fn is_partner_too_old_to_ask(&self) -> bool {
-        let mut contacts = self.link.iter().flat_map(|link| link.contacts.by_node());
-        contacts.any(|(_, contact)| contact.connection.level() < level::FEATURE_LEVEL_5)
-    }
-
     /// Asks every controller of the partner that has a quorum. One that gives no answer in time yields `None`.
     pub async fn ask_all<T: DeserializeOwned>(
         &self,
@@ -147,9 +141,6 @@ async fn ask<T: DeserializeOwned>(
     request: PartnerRequest,
     limit: Duration,
 ) -> Option<T> {
-    if contact.connection.level() < level::FEATURE_LEVEL_5 {
-        return None;
-    }
     match timeout(limit, protocol::send_request(&contact.connection, &request)).await {
         Ok(Ok(PartnerResponse::Json(json))) => serde_json::from_str(&json).ok(),
         _ => None,

@@ -89,49 +89,13 @@ impl PartnerLinkShared {
             .map_err(PartnerRequestError::other)
     }
 
-    /// What the partner lacks. A partner that runs an older version is not waited for with records that it cannot take.
-    pub(super) fn backlog(&self, state: &ReplicatedState) -> ReplicationBacklog {
-        let mut backlog = ReplicationBacklog::of(state, self.raft.clock().now().ms());
-        if state.shared_feature_level() < level::FEATURE_LEVEL_5
-            && self.partner_runs_older_version()
-        {
-            backlog.records -= state.unreturned_record_count();
-        }
-        backlog
-    }
-
-    /// Describes the problem if records cannot be returned before an upgrade.
-    pub(super) fn trail_return_problem(&self) -> Option<String> {
-        let (count, level) = self.raft.state().read(|state| {
-            (
-                state.unreturned_record_count(),
-                state.shared_feature_level(),
-            )
-        });
-        (count > 0 && level < level::FEATURE_LEVEL_5).then(|| {
-            format!(
-                "site {} may lack {count} audit records of earlier lives; it gets them once both sites are at feature level 5",
-                self.settings.site
-            )
-        })
-    }
-
-    fn partner_runs_older_version(&self) -> bool {
-        let best = self.contacts.best();
-        best.is_some_and(|contact| contact.connection.level() < level::FEATURE_LEVEL_5)
-    }
-
     /// Takes one step. Returns whether the next one can follow at once.
     async fn advance_trail_return(
         &self,
         reader: &mut Option<CopiedTrailReader>,
     ) -> Result<bool, PartnerRequestError> {
         let state = self.raft.state();
-        let is_ready = |contact: &PartnerConnection| {
-            contact.status.level >= level::FEATURE_LEVEL_5
-                && state.read(ReplicatedState::shared_feature_level) >= level::FEATURE_LEVEL_5
-        };
-        let contact = self.contacts.best().filter(is_ready);
+        let contact = self.contacts.best();
         let Some(lives) = contact.and(state.read(ReplicatedState::lives)) else {
             return Ok(false);
         };

@@ -205,10 +205,6 @@ async fn exchange(
 ) -> Option<RaftMembership> {
     let round_trip = async {
         let connection = connecting.await?;
-        ensure!(
-            connection.level() >= level::FEATURE_LEVEL_2,
-            "it is too old"
-        );
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Members).await?;
         send(key, own_membership, &mut tx).await?;
         receive(key, &mut rx).await

@@ -267,7 +267,6 @@ pub fn decode_batch(entry: &Entry) -> anyhow::Result<Option<CommandBatch>> {
 mod tests {
     use izar_common::clock::Hlc;
     use izar_state::ReplicatedState;
-    use izar_state::cluster::level::FEATURE_LEVEL_1;
     use izar_state::command::Command;
 
     use super::*;
@@ -304,7 +303,7 @@ mod tests {
             inbox: Arc::default(),
             program_version: ProgramVersion {
                 version: "0.0.9".into(),
-                level: FEATURE_LEVEL_1,
+                level: 1,
             },
         };
         let report = Command::ReportProgram {

@@ -5,9 +5,9 @@
 //! route or command cannot forget it. A task that a handler spawns does not inherit the caller.
 
 use izar_common::clock::wall_ms;
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_state::access::authority::CallerAndRequiredScope;
-use izar_state::command::{AdminCallEffect, Command, CommandRejection};
+use izar_state::command::Command;
 
 tokio::task_local! {
     static TASK_CALLER_AUTHORITY: Option<CallerAndRequiredScope>;
@@ -22,33 +22,17 @@ pub fn on_behalf_of<F: Future>(
 }
 
 /// The command to propose in place of `command`.
-pub(super) fn attach_caller(
-    command: Command,
-    state: &izar_state::SharedReplicatedState,
-) -> Result<Command, CommandRejection> {
+pub(super) fn attach_caller(command: Command) -> Command {
     let Ok(Some(authority)) = TASK_CALLER_AUTHORITY.try_with(Clone::clone) else {
-        return Ok(command);
+        return command;
     };
     // These are the controller's own records. A handler only triggers them early.
     if matches!(command, Command::Audit(_) | Command::CloseTurn { .. }) {
-        return Ok(command);
+        return command;
     }
-    let now_ms = wall_ms();
-    if state.read(izar_state::ReplicatedState::shared_feature_level) >= level::FEATURE_LEVEL_3 {
-        return Ok(Command::Authorized {
-            authority: Extensible(authority),
-            now_ms,
-            command: command.into(),
-        });
+    Command::Authorized {
+        authority: Extensible(authority),
+        now_ms: wall_ms(),
+        command: command.into(),
     }
-
-    // Members below feature level 3 cannot check the authority in `apply`, so check it here, as late as possible.
-    match &command {
-        Command::Administer {
-            effect: AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_),
-            ..
-        } => {}
-        _ => state.read(|state| state.check_authority(&authority, now_ms))?,
-    }
-    Ok(command)
 }

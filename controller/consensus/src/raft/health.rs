@@ -27,6 +27,11 @@ pub enum NotReadyReason {
         "this controller's proposals time out; check the disks and the load of all controllers, and the network between them"
     )]
     Stalled,
+    #[error(
+        "the site's data has not risen to feature level {} yet; start the controllers that izar level names, or remove them",
+        izar_common::wire::level::OLDEST_SERVED_LEVEL
+    )]
+    OldData,
 }
 
 /// The last log index that has reached each stage on this member.
@@ -54,8 +59,10 @@ impl RaftHandle {
             Some(NotReadyReason::Lagging)
         } else if self.in_flight.is_stalled() {
             Some(NotReadyReason::Stalled)
+        } else if !self.has_caught_up() {
+            Some(NotReadyReason::Starting)
         } else {
-            (!self.has_caught_up()).then_some(NotReadyReason::Starting)
+            (!self.is_at_served_level()).then_some(NotReadyReason::OldData)
         }
     }
 

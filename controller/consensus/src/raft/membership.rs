@@ -8,7 +8,6 @@ use std::io::ErrorKind;
 use anyhow::{Context, ensure};
 use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
-use izar_state::cluster::level::FEATURE_LEVEL_1;
 use izar_state::cluster::members::{RaftMember, RaftMemberStage, RaftMembership};
 
 use super::{RaftOptions, RaftPeer};
@@ -37,11 +36,7 @@ impl StartupMembership {
         let mismatch = format!(
             "the group has the members {initial_voters:?}, but the configuration names {configured_ids:?}; restore the list, and use izar controllers to change it"
         );
-        // From feature level 2 on, the configuration file may already show a change that this member has missed.
-        ensure!(
-            state.level() > FEATURE_LEVEL_1 || configured_ids == initial_voters,
-            "{mismatch}"
-        );
+        // The configuration file may already show a change that this member has missed.
         configured
             .members
             .retain(|member| initial_voters.contains(&member.id));

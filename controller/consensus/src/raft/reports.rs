@@ -64,9 +64,7 @@ pub struct MemberStatusReport {
     pub secrets: Option<SecretFingerprints>,
     /// The sender's start has failed. Only `secrets` is set.
     pub has_failed: bool,
-    /// Older versions neither send nor read it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fitness: Option<LeaderFitness>,
+    pub fitness: LeaderFitness,
 }
 
 /// How well a member would do a leader's work.
@@ -118,7 +116,7 @@ struct PeerReportExchangeState {
     startup_deadline: Option<Instant>,
     /// Until this is set, this incarnation cannot have sent a proposal.
     has_had_leader: bool,
-    /// The last report of each peer, by Raft id. A peer of an older version has an empty report.
+    /// The last report of each peer, by Raft id.
     peers: BTreeMap<u64, ReceivedPeerReport>,
 }
 
@@ -126,12 +124,6 @@ struct PeerReportExchangeState {
 struct ReceivedPeerReport {
     received_at: Instant,
     report: Arc<MemberStatusReport>,
-}
-
-/// Why a peer has sent no report.
-pub(super) enum PeerReportExchangeError {
-    OldVersion,
-    Unreachable,
 }
 
 impl PeerReportExchange {
@@ -252,7 +244,7 @@ impl RaftHandle {
             free_space,
             secrets: report_state.secrets.clone(),
             has_failed: false,
-            fitness: Some(report_state.fitness),
+            fitness: report_state.fitness,
         }
     }
 
@@ -357,12 +349,8 @@ async fn exchange_loop(raft: &RaftHandle, peer: &RaftPeer) {
         return;
     };
     loop {
-        match exchange(raft, peer).await {
-            Ok(report) => raft.handle_report(peer.id, &peer.node, report),
-            Err(PeerReportExchangeError::OldVersion) => {
-                raft.handle_report(peer.id, &peer.node, MemberStatusReport::default())
-            }
-            Err(PeerReportExchangeError::Unreachable) => {}
+        if let Some(report) = exchange(raft, peer).await {
+            raft.handle_report(peer.id, &peer.node, report);
         }
         // A new connection may lead to a new process, whose report must arrive before Raft relies on it.
         let due = async {
@@ -378,23 +366,14 @@ async fn exchange_loop(raft: &RaftHandle, peer: &RaftPeer) {
     }
 }
 
-/// Sends a report to a peer, and returns the peer's report.
-pub(super) async fn exchange(
-    raft: &RaftHandle,
-    peer: &RaftPeer,
-) -> Result<MemberStatusReport, PeerReportExchangeError> {
+/// Sends a report to a peer, and returns the peer's report, if it can be reached.
+pub(super) async fn exchange(raft: &RaftHandle, peer: &RaftPeer) -> Option<MemberStatusReport> {
     let connected = timeout(PEER_REPORT_TIMEOUT, raft.connection_to(&peer.node)).await;
-    let connection = connected
-        .ok()
-        .flatten()
-        .ok_or(PeerReportExchangeError::Unreachable)?;
+    let connection = connected.ok().flatten()?;
     exchange_on(&connection, &raft.build_report(peer.id, &peer.node).await).await
 }
 
-async fn connect(
-    endpoint: &QuicEndpoint,
-    peer: &RaftPeer,
-) -> Result<PeerConnection, PeerReportExchangeError> {
+async fn connect(endpoint: &QuicEndpoint, peer: &RaftPeer) -> Option<PeerConnection> {
     let connecting = endpoint.connect(
         peer.address,
         NodeRole::Controller,
@@ -402,29 +381,20 @@ async fn connect(
         ConnectionProfile::Requests,
     );
     let connected = timeout(PEER_REPORT_TIMEOUT, connecting).await;
-    connected
-        .ok()
-        .and_then(Result::ok)
-        .ok_or(PeerReportExchangeError::Unreachable)
+    connected.ok().and_then(Result::ok)
 }
 
 async fn exchange_on(
     connection: &PeerConnection,
     own_report: &MemberStatusReport,
-) -> Result<MemberStatusReport, PeerReportExchangeError> {
-    if connection.level() < level::FEATURE_LEVEL_3 {
-        return Err(PeerReportExchangeError::OldVersion);
-    }
+) -> Option<MemberStatusReport> {
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Report).await?;
         send(own_report, &mut tx).await?;
         receive(&mut rx).await
     };
     let response = timeout(PEER_REPORT_TIMEOUT, round_trip).await;
-    response
-        .ok()
-        .and_then(Result::ok)
-        .ok_or(PeerReportExchangeError::Unreachable)
+    response.ok().and_then(Result::ok)
 }
 
 async fn send(report: &MemberStatusReport, tx: &mut StreamSender) -> anyhow::Result<()> {

@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::reports::{self, PeerReportExchangeError};
+use super::reports;
 use super::terms::life_number_of_term;
 use super::{LogPosition, RaftHandle, RaftPeer, abort_process};
 use crate::rejoin;
@@ -330,27 +330,14 @@ async fn query_peer(
 ) -> Option<RollbackRecoveryBounds> {
     match reports::exchange(raft, member).await {
         // There may be members that this one does not know yet (`members/gossip`).
-        Ok(report) if report.members_version > membership_version => None,
-        Ok(report) => Some(RollbackRecoveryBounds {
+        Some(report) if report.members_version > membership_version => None,
+        Some(report) => Some(RollbackRecoveryBounds {
             term: report.log_progress.term,
             floor: report.log_progress.stored,
             starts: report.receiver_incarnation,
         }),
-        // An old version reports only its term, so only a log of a later term is sure to be complete.
-        Err(PeerReportExchangeError::OldVersion) => {
-            let term = rejoin::query_term(endpoint, member).await?;
-            let floor = LogPosition {
-                index: u64::MAX,
-                term,
-            };
-            Some(RollbackRecoveryBounds {
-                term,
-                floor,
-                starts: 0,
-            })
-        }
         // A member that has lost its disk sends no reports, and may be waiting for this one.
-        Err(PeerReportExchangeError::Unreachable) => {
+        None => {
             let term = rejoin::query_term(endpoint, member).await?;
             (term == 0).then(RollbackRecoveryBounds::default)
         }

@@ -469,6 +469,7 @@ fn start_tasks(
     };
     let raft = RaftHandle {
         has_partner,
+        rise_lock: Arc::default(),
         state_digests,
         proposals,
         read_requests,

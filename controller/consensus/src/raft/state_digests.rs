@@ -29,12 +29,12 @@ const MAX_RECENT_AUDIT_TREES: usize = 1024;
 pub struct StateDigests {
     /// The applied index and the digest of the rows at the last audit checkpoints, oldest first.
     pub checkpoints: VecDeque<(u64, Hash)>,
-    /// The applied index and the digest of the rows at the last flush. Version 0.1.0 has none.
+    /// The applied index and the digest of the rows at the last flush.
     pub latest: Option<(u64, Hash)>,
     /// The signer of the last checkpoint, if its audit tree differs from this member's.
     #[serde(rename = "other_trail")]
     pub diverged_signer: Option<NodeId>,
-    /// The first audit record on this member's disk, from feature level 3 on.
+    /// The first audit record on this member's disk.
     pub first_record: Option<u64>,
     /// The last audit record that a replicated command has expired.
     pub expired_records: u64,

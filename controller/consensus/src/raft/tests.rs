@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use izar_common::clock::Hlc;
 use izar_common::id::{Hash, NodeIdentity, NodeRole, TurnId};
 use izar_common::tls::{Files, NodeTls, pki};
-use izar_state::fixture::limit_answers;
+use izar_common::wire::level::OLDEST_SERVED_LEVEL;
 use izar_state::turns::TurnOpening;
 use izar_state::{ApiKey, ApiKeyCredential, ApiKeyStatus, StateDigest};
 
@@ -567,12 +567,12 @@ async fn a_controller_of_another_site_at_a_members_address_does_not_count() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
+async fn the_level_rises_with_the_last_upgrade_and_then_keeps_older_members_out() {
     let mut group = Group::new(3).await;
     group.election_ticks = STABLE_TICKS;
     let old = ProgramVersion {
         version: "0.0.9".into(),
-        level: FEATURE_LEVEL_1,
+        level: OLDEST_SERVED_LEVEL,
     };
     let mut all = vec![group.start(0).await];
     for index in 1..3 {
@@ -614,19 +614,9 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
             .then_some(())
     };
     until("every member has reported its version", async || {
-        known(&members, FEATURE_LEVEL_1)
+        known(&members, OLDEST_SERVED_LEVEL)
     })
     .await;
-    for member in &members {
-        let refused = CommandReply::Rejected(CommandRejection::Level {
-            needed: FEATURE_LEVEL_1 + 1,
-            level: FEATURE_LEVEL_1,
-        });
-        assert_eq!(
-            member.raft.propose(limit_answers(None, Some(5))).await,
-            Ok(refused)
-        );
-    }
     all[0].done(key("k")).await;
     same_digest(&members).await;
 
@@ -643,13 +633,6 @@ async fn a_newer_leader_proposes_nothing_that_older_members_do_not_know() {
         known(&members, ProgramVersion::current().level)
     })
     .await;
-    let applied = all[2].raft.propose(limit_answers(None, Some(5))).await;
-    assert!(matches!(
-        applied,
-        Ok(CommandReply::Rejected(CommandRejection::UnknownDeployment(
-            _
-        )))
-    ));
     same_digest(&members).await;
 
     // The older version can no longer start, and the error says so.

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::id::{NodeId, NodeRole};
 use izar_common::quic::{ConnectionProfile, PeerConnection, QuicEndpoint};
 use izar_common::tasks;
@@ -392,7 +393,8 @@ impl PeerOutbox {
         endpoint: Arc<QuicEndpoint>,
         inbox: Arc<RaftInbox>,
     ) {
-        let mut backoff = RECONNECT_BACKOFF_RANGE.0;
+        let mut backoff =
+            ExponentialBackoff::new(RECONNECT_BACKOFF_RANGE.0, RECONNECT_BACKOFF_RANGE.1);
         let mut failures = 0;
         // The task is aborted at shutdown, and the connection must end with it.
         let _clear_on_drop = ClearConnectionOnDrop(&self.connection);
@@ -409,7 +411,7 @@ impl PeerOutbox {
             {
                 Ok(connection) => {
                     log::info!(peer:% = node; "connected to a peer");
-                    backoff = RECONNECT_BACKOFF_RANGE.0;
+                    backoff.reset();
                     failures = 0;
                     self.is_connected.store(true, Ordering::Release);
                     *lock(&self.unreachable_since) = None;
@@ -429,9 +431,7 @@ impl PeerOutbox {
                 }
                 Err(_) => failures += 1,
             }
-            let jitter = 0.5 + rand::random::<f64>() / 2.0;
-            tokio::time::sleep(backoff.mul_f64(jitter)).await;
-            backoff = (backoff * 2).min(RECONNECT_BACKOFF_RANGE.1);
+            tokio::time::sleep(backoff.next_jittered_delay(rand::random())).await;
         }
     }
 

@@ -140,7 +140,7 @@ impl ConversationHistory {
                 let message = "a stored turn is limited to 1 MiB; shorten it";
                 return Err(Error::invalid(request.prompt_field, message));
             }
-            memory.grow(bytes + inline_image_bytes(inference, stored_messages)?)?;
+            memory.grow(bytes + inline_image_bytes(stored_messages))?;
         }
         let pending_exchange = self.link.map(|link| PendingConversationExchange {
             link,
@@ -227,30 +227,13 @@ pub async fn recent_messages(
 }
 
 /// The size of the images that are stored with these messages.
-fn inline_image_bytes(
-    inference: &InferenceService,
-    messages: &[ChatMessage],
-) -> Result<usize, Error> {
-    let mut bytes = 0;
-    for attachment in all_attachments(messages) {
-        // An older controller would continue the conversation without its images.
-        let level = inference
-            .raft
-            .state()
-            .read(ReplicatedState::shared_feature_level);
-        if level < level::FEATURE_LEVEL_2 {
-            let needed = level::FEATURE_LEVEL_2;
-            let detail = format!(
-                "it cannot be stored: {}",
-                CommandRejection::Level { needed, level }
-            );
-            return Err(Error::unsupported(&attachment.field, &detail));
-        }
-        if let AttachmentSource::Data(file) = &attachment.source {
-            bytes += file.len();
-        }
-    }
-    Ok(bytes)
+fn inline_image_bytes(messages: &[ChatMessage]) -> usize {
+    all_attachments(messages)
+        .map(|attachment| match &attachment.source {
+            AttachmentSource::Data(file) => file.len(),
+            _ => 0,
+        })
+        .sum()
 }
 
 /// Returns the turn's link in its context if it is to be stored, and the exchanges before it.

@@ -123,27 +123,17 @@ pub async fn relay_answer(
     (pending_outcome, totals)
 }
 
-/// The opening of the request's turn, if both sites can read records of this feature level.
-fn opening_at_level(
-    inference: &InferenceService,
-    request: &AdmittedRequest,
-    feature_level: u16,
-) -> Option<TurnOpening> {
-    let shared_level = inference
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level);
-    let turn = inference.turns.find(request.ctx.turn_id)?;
-    (shared_level >= feature_level).then_some(turn.opening)
-}
-
 /// Notes that the provider has read only a part of the prompt: in the audit trail, or else in the log.
 async fn record_truncation(
     inference: &InferenceService,
     request: &AdmittedRequest,
     truncation: PromptTruncation,
 ) {
-    let Some(opening) = opening_at_level(inference, request, level::FEATURE_LEVEL_5) else {
+    let Some(opening) = inference
+        .turns
+        .find(request.ctx.turn_id)
+        .map(|turn| turn.opening)
+    else {
         log::warn!(turn:% = request.ctx.turn_id; "a provider has truncated a prompt");
         return;
     };
@@ -167,7 +157,11 @@ async fn record_truncation(
 
 /// Notes in the audit trail that a part of a turn's charge is an estimate.
 async fn record_estimate(inference: &InferenceService, request: &AdmittedRequest, tokens: u32) {
-    let Some(opening) = opening_at_level(inference, request, level::FEATURE_LEVEL_4) else {
+    let Some(opening) = inference
+        .turns
+        .find(request.ctx.turn_id)
+        .map(|turn| turn.opening)
+    else {
         return;
     };
     let command = audit::AuditCommand::NoteEstimate(Extensible(UnreportedProviderUsage {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::id::TurnId;
 use izar_consensus::raft::RaftUnavailableError;
 use izar_consensus::raft::disk_space::DISK_RESERVATION_THRESHOLD_BYTES;
@@ -420,7 +421,8 @@ pub(crate) async fn record_end(inference: &InferenceService, turn: TurnId, outco
     if inference.provisional_log.contains(turn) {
         return inference.provisional_log.close_turn(turn, outcome).await;
     }
-    let mut backoff = INITIAL_TURN_END_COMMIT_BACKOFF;
+    let mut backoff =
+        ExponentialBackoff::new(INITIAL_TURN_END_COMMIT_BACKOFF, MAX_TURN_END_COMMIT_BACKOFF);
     while !try_record_end(inference, turn, &outcome).await {
         if inference
             .provisional_log
@@ -430,7 +432,7 @@ pub(crate) async fn record_end(inference: &InferenceService, turn: TurnId, outco
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(backoff) => backoff = (2 * backoff).min(MAX_TURN_END_COMMIT_BACKOFF),
+            () = tokio::time::sleep(backoff.next_delay()) => {}
             () = inference.abort.cancelled() => {
                 return log::warn!(turn:%; "stopped before the end of a turn was recorded");
             }

@@ -109,9 +109,6 @@ impl InferenceService {
         audited_body: AuditedRequestBody,
         new_entry: &mut NewConversationEntry,
     ) -> Result<StoredExchange, Error> {
-        // An older controller would continue it as if a model had answered with nothing.
-        self.items
-            .check_feature_level("conversation", level::FEATURE_LEVEL_3)?;
         let parent = match new_entry.conversation {
             Some(id) => self.contexts.entry_exchanges(caller, id).await?.pop(),
             None => None,

@@ -38,8 +38,7 @@ const LEADER_TRANSFER_BACKOFF_RESET_CHECKS: u64 = 600;
 #[derive(Debug, Clone)]
 pub struct VoterFitness {
     pub node: NodeId,
-    /// Older versions report none.
-    pub fitness: Option<LeaderFitness>,
+    pub fitness: LeaderFitness,
 }
 
 /// Why to transfer leadership, and the candidates to choose from.
@@ -139,7 +138,7 @@ impl LeadershipTransferPolicy {
         // A candidate that reaches fewer members might lose the election, and leave the site without a leader.
         let eligible = peers
             .iter()
-            .filter_map(|peer| peer.fitness)
+            .map(|peer| peer.fitness)
             .filter(|peer| peer.can_lead && peer.missing_peers <= local.unreachable_peers);
         let rank = |peer: &LeaderFitness| (peer.agents, peer.reaches_partner);
         let best = eligible.clone().max_by_key(rank);
@@ -152,7 +151,6 @@ impl LeadershipTransferPolicy {
         self.isolated_checks = better_connected.map_or(0, |_| self.isolated_checks + 1);
 
         let (reason, target_fitness) = if local.has_pepper_mismatch {
-            // Without an eligible peer, this picks the members of older versions, which report no fitness.
             (LeadershipTransferReason::PepperMismatch, best)
         } else if is_stuck && self.stuck_checks.count_ones() >= STUCK_CHECKS_BEFORE_LEADER_TRANSFER
         {
@@ -169,7 +167,7 @@ impl LeadershipTransferPolicy {
         };
         let candidates: Vec<_> = peers
             .iter()
-            .filter(|peer| peer.fitness == target_fitness)
+            .filter(|peer| Some(peer.fitness) == target_fitness)
             .map(|peer| peer.node.clone())
             .collect();
         (!candidates.is_empty()).then_some(LeadershipTransferDecision { reason, candidates })
@@ -235,7 +233,7 @@ mod tests {
         let mut policies: [LeadershipTransferPolicy; 3] = Default::default();
         let mut reports: [VoterFitness; 3] = ["c0", "c1", "c2"].map(|name| VoterFitness {
             node: name.parse().unwrap(),
-            fitness: Some(LeaderFitness::default()),
+            fitness: LeaderFitness::default(),
         });
         let mut leader = 0;
         let mut found = Vec::new();
@@ -254,7 +252,7 @@ mod tests {
                 let mut peers = reports.to_vec();
                 peers.remove(member);
                 let (fitness, decision) = policy.check(&health, &peers);
-                reports[member].fitness = Some(fitness);
+                reports[member].fitness = fitness;
                 if let Some(LeadershipTransferDecision { reason, candidates }) = decision {
                     leader = reports
                         .iter()
@@ -363,20 +361,5 @@ mod tests {
         let found = transfers(|_, health| health.reachable_agents -= usize::from(health.is_leader));
         let late = found.iter().filter(|(at, ..)| *at > 1_800).count();
         assert!((1..=12).contains(&late), "{found:?}");
-    }
-
-    #[test]
-    fn only_a_wrong_pepper_hands_over_to_an_older_version() {
-        let peers = [VoterFitness {
-            node: "old".parse().unwrap(),
-            fitness: None,
-        }];
-        let mut policy = LeadershipTransferPolicy::default();
-        let mut health = LocalMemberHealth::default();
-        health.is_leader = true;
-        health.progress.commit_index = 1;
-        assert!((0..100).all(|_| policy.check(&health, &peers).1.is_none()));
-        health.has_pepper_mismatch = true;
-        assert!(policy.check(&health, &peers).1.is_some());
     }
 }

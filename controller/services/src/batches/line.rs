@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ItemId, TurnId};
@@ -30,7 +31,8 @@ use super::parser::BatchInputRequest;
 /// every attempt.
 const MAX_BATCH_LINE_INTERRUPTIONS: usize = 5;
 
-/// The longest backoff between attempts at a provider, unless the provider asks for a longer one.
+/// The first and the longest backoff between attempts at a provider, unless the provider asks for a longer one.
+const INITIAL_PROVIDER_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_PROVIDER_BACKOFF: Duration = Duration::from_secs(300);
 
 /// How often a request may find no memory, a second apart, while no other line of its batch runs. It may
@@ -69,7 +71,8 @@ pub async fn run_with_retries(
     // Turns that cannot be repeated, and how many nonces such turns have used.
     let mut lost_turns = Vec::new();
     let mut nonce_round = 0;
-    let mut backoff = Duration::from_secs(1);
+    let longest_delay = MAX_PROVIDER_BACKOFF.min(completion_window(batch) / 16);
+    let mut backoff = ExponentialBackoff::new(INITIAL_PROVIDER_BACKOFF, longest_delay);
     loop {
         let permits = batch.acquire_line_permits().await?;
         let turn = turn_id(batch.item.id, request.index, wall_ms());
@@ -148,12 +151,9 @@ pub async fn run_with_retries(
                 fault != ProviderFailureClass::FailedMidStream
             })
         {
-            backoff = (2 * backoff)
-                .min(MAX_PROVIDER_BACKOFF)
-                .min(completion_window(batch) / 16);
             tokio::join!(
                 internal::wait_retry_after(&error),
-                tokio::time::sleep(backoff)
+                tokio::time::sleep(backoff.next_delay())
             );
         } else {
             internal::wait_retry_after(&error).await;

@@ -199,7 +199,6 @@ impl KnowledgeBase {
         let kind = ItemKind::Settings {
             space: self.embedding_space,
         };
-        items.check_feature_level("model", kind.level())?;
         let item = ordered_after(
             &self.settings_item,
             items.new_item(caller, kind, self.item.lineage()),
@@ -229,7 +228,7 @@ impl KnowledgeBase {
 
     /// Whether any of the oldest documents needs reindexing. `izar knowledge reindex` reaches those last.
     pub async fn needs_reindex(&self, knowledge_service: &KnowledgeService) -> Result<bool, Error> {
-        let min_edition = reindex::min_required_edition(knowledge_service);
+        let min_edition = reindex::MIN_EDITION_WITHOUT_REINDEX;
         if self.embedding_space.is_none() && self.settings.edition >= min_edition {
             return Ok(false);
         }

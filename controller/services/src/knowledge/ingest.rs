@@ -207,7 +207,7 @@ fn split_into_passages(
     mut memory: MemoryReservation,
 ) -> Result<(Vec<Passage>, MemoryReservation), Error> {
     memory.shrink_to(paragraphs.iter().map(paragraph_memory_bytes).sum());
-    // Older controllers must search and mask the passages as this one does.
+    // A knowledge base of an earlier edition keeps its form until it is reindexed.
     if !has_subjects {
         paragraphs
             .iter_mut()

@@ -54,19 +54,6 @@ pub fn check_vision_model(
     caller: &ApiCaller,
     name: &str,
 ) -> Result<DeploymentId, Error> {
-    // An older controller would ignore the field, and leave scans out.
-    if knowledge_service
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level)
-        < level::FEATURE_LEVEL_2
-    {
-        let too_low = CommandRejection::Level {
-            needed: level::FEATURE_LEVEL_2,
-            level: level::FEATURE_LEVEL_1,
-        };
-        return Err(Error::unsupported(VISION_MODEL_FIELD, &too_low.to_string()));
-    }
     let model = find_vision_model(knowledge_service, caller, name)?;
     if model.adapter.is_some() {
         return Err(Error::invalid(

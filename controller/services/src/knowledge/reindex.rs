@@ -17,36 +17,15 @@ use super::{
     KnowledgeService,
 };
 
-/// The feature level of each ingestion edition, newest first. Add one when the parsers have improved so much that
-/// stored documents are worth reindexing. What version 0.1.0 stored has no edition, and keeps its texts and scores.
-const INGEST_EDITION_FEATURE_LEVELS: [(u16, u16); 3] = [
-    (level::FEATURE_LEVEL_4, INGEST_EDITION_WITH_PASSAGE_CONTEXT),
-    (level::FEATURE_LEVEL_3, 2),
-    (level::FEATURE_LEVEL_2, 1),
-];
+/// The edition of a new knowledge base. Add one when the parsers have improved so much that stored documents are worth
+/// reindexing. What version 0.1.0 stored has no edition, and keeps its texts and scores.
+pub const NEWEST_EDITION: Option<u16> = Some(INGEST_EDITION_WITH_PASSAGE_CONTEXT);
 
 /// From this edition on, a passage knows its document and its record.
 pub(super) const INGEST_EDITION_WITH_PASSAGE_CONTEXT: u16 = 3;
 
 /// Earlier editions may have misread tables, so their documents need reindexing. Later ones only gain from it.
-const MIN_EDITION_WITHOUT_REINDEX: u16 = 2;
-
-/// The edition of a new knowledge base: the newest one that every controller can read and search.
-pub fn newest_edition(knowledge_service: &KnowledgeService) -> Option<u16> {
-    let level = knowledge_service
-        .raft
-        .state()
-        .read(ReplicatedState::shared_feature_level);
-    let usable = INGEST_EDITION_FEATURE_LEVELS
-        .iter()
-        .find(|(needed, _)| level >= *needed);
-    usable.map(|(_, edition)| *edition)
-}
-
-/// The edition below which a document needs reindexing.
-pub(super) fn min_required_edition(knowledge_service: &KnowledgeService) -> Option<u16> {
-    newest_edition(knowledge_service).min(Some(MIN_EDITION_WITHOUT_REINDEX))
-}
+pub(super) const MIN_EDITION_WITHOUT_REINDEX: Option<u16> = Some(2);
 
 /// The edition of a document that is added to a knowledge base. It has none until an old knowledge base is reindexed.
 pub async fn edition_for_new_document(
@@ -72,7 +51,7 @@ pub async fn edition_for_new_document(
             .await?
             .edition;
     }
-    Ok(latest.and(newest_edition(knowledge_service)))
+    Ok(latest.and(NEWEST_EDITION))
 }
 
 /// The original that a document belongs to, which may be the document itself.
@@ -105,7 +84,7 @@ pub async fn needs_reindex(
         knowledge_service,
         base,
         &document,
-        min_required_edition(knowledge_service),
+        MIN_EDITION_WITHOUT_REINDEX,
     )
     .await
 }
@@ -142,25 +121,16 @@ pub async fn begin(
     original: &ProjectItem,
 ) -> Result<(), Error> {
     let items = &knowledge_service.items;
-    items.check_feature_level("reindex", level::FEATURE_LEVEL_2)?;
     let reindexed = items.owned_items(original, &ItemKind::Document);
     let newest = reindexed.last().unwrap_or(original);
     let has_failed = items
         .result_or_failure(newest)
         .is_some_and(|ending| ending.kind == ItemKind::Failure);
-    if !has_failed
-        && !is_outdated(
-            knowledge_service,
-            base,
-            newest,
-            newest_edition(knowledge_service),
-        )
-        .await?
-    {
+    if !has_failed && !is_outdated(knowledge_service, base, newest, NEWEST_EDITION).await? {
         return Ok(());
     }
     let metadata = DocumentMetadata {
-        edition: newest_edition(knowledge_service),
+        edition: NEWEST_EDITION,
         ..items.read_label(newest).await?
     };
     let document = items.new_item(caller, ItemKind::Document, original.lineage());

@@ -46,7 +46,6 @@ pub async fn set_attributes(
     attributes: &Map<String, Value>,
 ) -> Result<(), Error> {
     let items = &knowledge_service.items;
-    items.check_feature_level("attributes", ItemKind::Attributes.level())?;
     let attempt = || async {
         let (current, precondition) = read_attributes(knowledge_service, original).await?;
         if current == *attributes {

@@ -31,7 +31,6 @@ pub async fn set_withdrawn(
 ) -> Result<Option<SiteId>, Error> {
     let items = &knowledge_service.items;
     let kind = ItemKind::Withdrawal { is_withdrawn };
-    items.check_feature_level("withdrawn", kind.level())?;
 
     let newest = knowledge_service
         .raft

@@ -35,18 +35,6 @@ impl ProjectWordList {
             text: text.into(),
         }
     }
-
-    /// The feature level that a controller needs to apply it.
-    pub fn level(&self) -> u16 {
-        if WordList::mentions_verdict(&self.text, FilterVerdict::Pseudonymize) {
-            return level::FEATURE_LEVEL_4;
-        }
-        if WordList::mentions_pii(&self.text) {
-            level::FEATURE_LEVEL_3
-        } else {
-            level::FEATURE_LEVEL_1
-        }
-    }
 }
 
 impl ReplicatedState {

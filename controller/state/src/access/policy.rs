@@ -98,16 +98,6 @@ impl Policy {
         })
     }
 
-    /// The feature level that knows all its operations.
-    pub fn level(&self) -> u16 {
-        let levels = self
-            .operations
-            .iter()
-            .flatten()
-            .map(|operation| operation.level());
-        levels.fold(level::FEATURE_LEVEL_1, u16::max)
-    }
-
     /// Whether a client may connect from this address.
     pub fn allows_address(&self, address: IpAddr) -> bool {
         // A listener on `[::]` sees IPv4 clients as `::ffff:a.b.c.d`.
@@ -132,22 +122,6 @@ impl ApiOperationScope {
             Self::Audio => "audio",
             Self::Tuning => "tuning",
             Self::Documents => "documents",
-        }
-    }
-
-    /// The feature level that knows it.
-    pub fn level(self) -> u16 {
-        match self {
-            Self::Chat
-            | Self::Completions
-            | Self::Embeddings
-            | Self::Models
-            | Self::Usage
-            | Self::Files
-            | Self::Search
-            | Self::Audio
-            | Self::Tuning => level::FEATURE_LEVEL_1,
-            Self::Documents => level::FEATURE_LEVEL_4,
         }
     }
 }

@@ -20,14 +20,6 @@ pub struct AdminSafeguards {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AdminSafeguardsRow(Extensible<AdminSafeguards>);
 
-impl AdminSafeguards {
-    /// The feature level that a reader needs. A field of a later release raises it when it is set.
-    pub fn level(&self) -> u16 {
-        let Self { separation: _ } = self;
-        level::FEATURE_LEVEL_2
-    }
-}
-
 impl ReplicatedConfig {
     pub(crate) fn store_safeguards(
         &mut self,

@@ -302,14 +302,16 @@ impl SettingId {
             | Self::Alias(_)
             | Self::Filter(_)
             | Self::Hold(_)
-            | Self::TextKey(_) => level::FEATURE_LEVEL_1,
-            Self::Options(_) | Self::Safeguards | Self::Removal(_) | Self::Carried(_) => {
-                level::FEATURE_LEVEL_2
-            }
-            Self::Guard(_) | Self::Provider(..) | Self::Route(_) | Self::DisplayName(_) => {
-                level::FEATURE_LEVEL_3
-            }
-            Self::AcceptedLack(_) => level::FEATURE_LEVEL_5,
+            | Self::TextKey(_)
+            | Self::Options(_)
+            | Self::Safeguards
+            | Self::Removal(_)
+            | Self::Carried(_)
+            | Self::Guard(_)
+            | Self::Provider(..)
+            | Self::Route(_)
+            | Self::DisplayName(_)
+            | Self::AcceptedLack(_) => level::FEATURE_LEVEL_5,
         }
     }
 }

@@ -110,7 +110,7 @@ impl AlertCommand {
             Self::Update { .. }
             | Self::Notified { .. }
             | Self::Silence(..)
-            | Self::Unsilence(..) => level::FEATURE_LEVEL_1,
+            | Self::Unsilence(..) => level::FEATURE_LEVEL_5,
         }
     }
 

@@ -88,8 +88,9 @@ impl BackupLineageCommand {
     /// The feature level that the command needs.
     pub fn level(&self) -> u16 {
         match self {
-            Self::BeginBackup { .. } | Self::NoteForeign(_) => level::FEATURE_LEVEL_3,
-            Self::NoteWeights(_) => level::FEATURE_LEVEL_5,
+            Self::BeginBackup { .. } | Self::NoteForeign(_) | Self::NoteWeights(_) => {
+                level::FEATURE_LEVEL_5
+            }
         }
     }
 

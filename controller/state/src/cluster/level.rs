@@ -4,20 +4,25 @@
 //! command that the older ones do not know would stop them, so every command belongs to a level,
 //! and no controller proposes one above the group's. Each controller reports the level that it
 //! agrees to (`izar_cluster::upgrade`), and the group's level rises to the lowest of them. It never falls:
-//! from then on, an older program refuses to start. Pure.
+//! from then on, an older program refuses to start.
+//!
+//! Stored data can be at any level, and a new site begins at the first, so that its log replays as it always has.
+//! Before a site serves, it rises to `OLDEST_SERVED_LEVEL`. So code outside of this crate never meets a lower one. Pure.
 
 use std::collections::BTreeMap;
 
 use izar_common::id::NodeId;
 use izar_common::wire::WireMessage;
-use izar_common::wire::level::FEATURE_LEVEL_3;
 pub use izar_common::wire::level::{FEATURE_LEVEL_1, NEWEST_FEATURE_LEVEL};
+use izar_common::wire::level::{FEATURE_LEVEL_3, OLDEST_SERVED_LEVEL};
 use serde::{Deserialize, Serialize};
 
 use super::LocalSiteOperationalState;
 pub use crate::base::head::ProgramVersion;
 use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
+use crate::command::Command;
+use crate::sites::PartnerSiteCommand;
 use crate::{AuditEvent, ReplicatedState};
 
 /// The program version that one controller runs.
@@ -64,6 +69,40 @@ impl ReplicatedState {
     /// The program of each controller, as last reported.
     pub fn programs(&self) -> &BTreeMap<NodeId, ProgramVersion> {
         &self.cluster.programs
+    }
+
+    /// Whether this site, and what it knows of its partner, have reached the level at which a site serves.
+    pub fn is_at_served_level(&self) -> bool {
+        self.shared_feature_level() >= OLDEST_SERVED_LEVEL
+    }
+
+    /// What `node` can propose next to bring the site to the level at which it serves.
+    ///
+    /// The handshake admits no controller or partner that knows less, so nobody is asked, and no hold counts. But once
+    /// the site's members have been changed, `apply` waits for the report of each.
+    pub fn next_step_to_served_level(&self, node: &NodeId) -> Option<Command> {
+        if self.is_at_served_level() {
+            return None;
+        }
+        if self.level() >= OLDEST_SERVED_LEVEL {
+            return Some(Command::Sites(PartnerSiteCommand::Level(
+                OLDEST_SERVED_LEVEL,
+            )));
+        }
+        let has_reported = self.members().is_some() && self.agrees_to_served_level(node);
+        (!has_reported).then(|| Command::ReportProgram {
+            program: ProgramVersion {
+                level: OLDEST_SERVED_LEVEL,
+                ..ProgramVersion::current()
+            },
+            members: vec![node.clone()],
+        })
+    }
+
+    /// Whether the last report of `node` lets the site rise to the level at which it serves.
+    pub fn agrees_to_served_level(&self, node: &NodeId) -> bool {
+        let program = self.cluster.programs.get(node);
+        program.is_some_and(|program| program.level >= OLDEST_SERVED_LEVEL)
     }
 
     /// Records what a controller runs; `members` are all controllers of the site.
@@ -116,7 +155,7 @@ mod tests {
     use izar_common::clock::Hlc;
 
     use super::*;
-    use crate::command::{Command, CommandBatch};
+    use crate::command::CommandBatch;
     use crate::turns::ControllerIncarnation;
 
     fn report(state: &mut ReplicatedState, node: &str, level: u16) {
@@ -125,11 +164,15 @@ mod tests {
             version: format!("0.{level}.0"),
             level,
         };
+        apply(state, node, Command::ReportProgram { program, members });
+    }
+
+    fn apply(state: &mut ReplicatedState, node: &str, command: Command) {
         let origin = ControllerIncarnation {
             node: node.parse().unwrap(),
             incarnation: state.applied_index() + 1,
         };
-        let commands = vec![Command::ReportProgram { program, members }];
+        let commands = vec![command];
         let batch = CommandBatch {
             origin,
             seq: 1,
@@ -169,6 +212,27 @@ mod tests {
             error.contains(&format!("feature level {later}"))
                 && error.contains("install the version"),
             "{error}"
+        );
+    }
+
+    #[test]
+    fn one_controller_brings_a_restored_site_and_its_partner_to_the_served_level() {
+        let mut state = ReplicatedState::new("east".parse().unwrap());
+        state.expect_partner(&"west".parse().unwrap());
+        state.begin_life(2);
+        // The others hold the level, or are down.
+        report(&mut state, "c2", 1);
+        for _ in 0..2 {
+            assert!(!state.is_at_served_level());
+            let step = state.next_step_to_served_level(&"c1".parse().unwrap());
+            apply(&mut state, "c1", step.unwrap());
+        }
+        assert_eq!(state.level(), OLDEST_SERVED_LEVEL);
+        assert_eq!(state.shared_feature_level(), OLDEST_SERVED_LEVEL);
+        assert!(
+            state
+                .next_step_to_served_level(&"c2".parse().unwrap())
+                .is_none()
         );
     }
 

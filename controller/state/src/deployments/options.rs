@@ -51,25 +51,6 @@ pub struct DeploymentOptions {
 pub(crate) struct SleepingDeploymentRow(DeploymentId);
 
 impl ServingOptions {
-    /// The feature level that a reader needs. A field of a later release raises it when it is set.
-    pub fn level(&self) -> u16 {
-        let Self {
-            max_answer_tokens: _,
-            exact_prompt: _,
-            idle_after_s: _,
-            truncate_inputs,
-            max_replicas,
-            scale_up_after_s,
-            scale_down_after_s,
-        } = self;
-        let scaling = max_replicas.or(*scale_up_after_s).or(*scale_down_after_s);
-        if truncate_inputs.is_some() || scaling.is_some() {
-            level::FEATURE_LEVEL_3
-        } else {
-            level::FEATURE_LEVEL_2
-        }
-    }
-
     /// `scale_up_after_s`, or its default.
     pub fn scale_up_delay_s(&self) -> u32 {
         self.scale_up_after_s.unwrap_or(60)

@@ -55,15 +55,6 @@ impl RolloutStatus {
             load_ms: self.load_ms,
         }
     }
-
-    /// The feature level that a reader needs.
-    pub fn level(&self) -> u16 {
-        if self.load_ms.is_some() {
-            level::FEATURE_LEVEL_5
-        } else {
-            level::FEATURE_LEVEL_4
-        }
-    }
 }
 
 impl ReplicatedConfig {

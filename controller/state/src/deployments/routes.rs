@@ -57,15 +57,6 @@ impl ModelRoute {
         }
     }
 
-    /// The feature level that knows it.
-    pub fn level(&self) -> u16 {
-        if self.also_hosted.is_empty() {
-            level::FEATURE_LEVEL_3
-        } else {
-            level::FEATURE_LEVEL_4
-        }
-    }
-
     /// Those of its targets and fall-backs that Izar runs.
     pub fn deployments(&self) -> impl Iterator<Item = &DeploymentId> {
         self.targets_and_fallbacks()

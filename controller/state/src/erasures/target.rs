@@ -65,8 +65,9 @@ impl ErasureRecord {
         match self.target() {
             ErasureTarget::TurnOrItem(_)
             | ErasureTarget::EarlierConversations
-            | ErasureTarget::EarlierItems => level::FEATURE_LEVEL_1,
-            ErasureTarget::User(_) | ErasureTarget::Wipe(_) => level::FEATURE_LEVEL_3,
+            | ErasureTarget::EarlierItems
+            | ErasureTarget::User(_)
+            | ErasureTarget::Wipe(_) => level::FEATURE_LEVEL_5,
         }
     }
 }

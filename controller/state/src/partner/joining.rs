@@ -72,12 +72,6 @@ impl ReplicatedState {
                 .is_some_and(|partner| partner.met.is_empty() && !partner.is_catching_up)
     }
 
-    /// Like [`Self::is_partner_expected`], but also after a restore from a backup that precedes the first meeting.
-    pub fn is_partner_unmet(&self) -> bool {
-        self.level() >= level::FEATURE_LEVEL_5
-            && self.partner().is_some_and(|partner| partner.met.is_empty())
-    }
-
     /// Whether the partner is expected, or has not caught up since the first meeting.
     pub fn is_partner_joining(&self) -> bool {
         self.is_partner_expected() || self.joining.has(&JoiningMark::PartnerIsJoining)

@@ -98,25 +98,7 @@ enum KeyPairSecret {
 impl VersionedSetting {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
-        match &self.setting {
-            SiteSyncedSettingValue::Deployment(_, Some(deployment)) => deployment.engine.level(),
-            SiteSyncedSettingValue::Filter(_, Some(filter)) => filter.level(),
-            SiteSyncedSettingValue::Project(project) => project.policy.level(),
-            SiteSyncedSettingValue::Key(_, Some(key)) => key.policy.level(),
-            SiteSyncedSettingValue::Options(_, options) => options.level(),
-            SiteSyncedSettingValue::DeploymentFields { deployment, .. } => {
-                deployment.engine.level().max(level::FEATURE_LEVEL_4)
-            }
-            SiteSyncedSettingValue::Route(_, Some(route)) => route.level(),
-            SiteSyncedSettingValue::OptionFields(_, options) => {
-                options.level().max(level::FEATURE_LEVEL_4)
-            }
-            SiteSyncedSettingValue::Safeguards(safeguards) => safeguards.level(),
-            SiteSyncedSettingValue::TextKey(..) if self.stamps != FieldVersionMap::default() => {
-                level::FEATURE_LEVEL_2
-            }
-            _ => self.subject().level(),
-        }
+        self.subject().level()
     }
 
     /// The baseline that a new setting is compared with, to find the fields that an operator has chosen.

@@ -58,7 +58,7 @@ impl ReplicatedState {
     /// The feature level that a partner needs to read this site's settings.
     pub fn level_of_settings(&self) -> u16 {
         let levels = self.sites.decisions.values().map(VersionedSetting::level);
-        levels.max().unwrap_or_default()
+        levels.fold(izar_common::wire::level::OLDEST_SERVED_LEVEL, u16::max)
     }
 
     pub(super) fn join_partner(

@@ -94,14 +94,18 @@ impl SiteSharedRow {
         match self {
             Self::Decision(decision) => decision.level(),
             Self::Erasure(erasure) => erasure.level(),
+            Self::Part(part, _) => part.item.kind.level(),
             Self::Rights(_)
             | Self::Loss(_)
             | Self::Tally(_)
             | Self::Nonce(_)
-            | Self::Exchange(..) => level::FEATURE_LEVEL_1,
-            Self::Part(part, _) => part.item.kind.level(),
-            Self::Date(_) | Self::Sheet(_) | Self::DroppedDays(_) => level::FEATURE_LEVEL_3,
-            Self::Leave(_) | Self::Revocations(_) | Self::ShareFact(_) => level::FEATURE_LEVEL_5,
+            | Self::Exchange(..)
+            | Self::Date(_)
+            | Self::Sheet(_)
+            | Self::DroppedDays(_)
+            | Self::Leave(_)
+            | Self::Revocations(_)
+            | Self::ShareFact(_) => level::FEATURE_LEVEL_5,
         }
     }
 

@@ -190,7 +190,6 @@ fn connect(sites: [(&Site, u64); 2]) {
             {
                 let ack = shipment.to_ack(&records, site.now_ms, *records.end());
                 let merge = Command::Sites(PartnerSiteCommand::Merge(shipment.into()));
-                assert!(merge.level() <= other.state.read(ReplicatedState::level));
                 other.run(vec![merge]);
                 site.run(vec![Command::Sites(PartnerSiteCommand::Acknowledge(ack))]);
             }

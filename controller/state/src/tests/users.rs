@@ -96,7 +96,6 @@ fn a_copy_is_refused_unless_its_site_had_applied_the_erasure() {
     apply(there, [asked(1, 1), asked(2, 2)].concat());
     apply(here, [vec![erase_user(1)], asked(1, 3)].concat());
     let list = Command::RepeatErasures(here.erasures().collect());
-    assert_eq!(list.level(), level::FEATURE_LEVEL_3);
 
     let copies = vec![list.clone(), backup(here), backup(there), list];
     apply(restored, copies);

@@ -122,7 +122,6 @@ fn a_repeated_wipe_covers_a_backup_from_before_it_and_nothing_afterwards() {
         &mut ReplicatedState::from_rows(name("east"), live.applied_index(), rows).unwrap();
     apply(live, vec![erase_tenant()]);
     let list = Command::RepeatErasures(live.erasures().collect());
-    assert_eq!(list.level(), level::FEATURE_LEVEL_3);
     assert!(!live.erasures().any(|erasure| erasure.targets_one_id()));
 
     reply(restored, list.clone());

@@ -276,7 +276,7 @@ const FAULTS: &[(&str, Fault)] = &[
         w.controller().state_digests.diverged_signer = "c2".parse().ok()
     }),
     ("ObjectStoreFails c1", |w| {
-        w.controller().object_store = Some("it is full".into())
+        w.lose(ExternalServiceKind::ObjectStore)
     }),
     ("ClocksApart east", |w| w.controller().clock_ahead_ms = 501),
     ("PartnerUnreachable west", |w| w.partner.connected = false),
@@ -298,7 +298,7 @@ const FAULTS: &[(&str, Fault)] = &[
     ("AgentDataDamaged a1", |w| {
         w.agent.troubles.damage.push("why".into())
     }),
-    ("KmsFails c1", |w| w.raise(ControllerAlarm::KmsFailing)),
+    ("KmsFails c1", |w| w.lose(ExternalServiceKind::Kms)),
     ("DateUnconfirmed east", |w| {
         w.raise(ControllerAlarm::DateUnconfirmed)
     }),

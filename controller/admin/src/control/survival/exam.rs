@@ -59,7 +59,7 @@ impl Freshness {
 }
 
 impl ExamRequest {
-    /// The request for a controller whose partner cannot judge it. An older partner still tells its status.
+    /// The request for a controller whose partner cannot judge it. A partner that is slow may still tell its status.
     pub fn without_partner(freshness: Freshness, status: Option<&ControllerStatus>) -> Self {
         let ready = status.map(|status| {
             let deployments = status.deployments.iter();

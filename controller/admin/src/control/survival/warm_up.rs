@@ -89,8 +89,7 @@ impl ControlApi {
             return None;
         }
         let state = self.deps.raft.state();
-        let cannot_be_judged = state.read(ReplicatedState::is_partner_lost)
-            || self.deps.partner_link.is_partner_too_old_to_ask();
+        let cannot_be_judged = state.read(ReplicatedState::is_partner_lost);
         let is_complete = findings.unchecked.is_none() || cannot_be_judged;
         let mut lacks = self.to_verdict(site, findings).lacks;
         lacks.retain(|lack| lack.fails_requests && warm_up.awaits(&lack.name));
@@ -105,10 +104,7 @@ impl ControlApi {
     }
 }
 
-/// Whether a controller of the other site takes requests. One before version 0.5.0 does not say so itself.
+/// Whether a controller of the other site takes requests.
 fn is_ready(status: &ControllerStatus) -> bool {
-    let has_replica = || status.deployments.iter().any(|one| one.ready > 0);
-    status
-        .ready
-        .unwrap_or_else(|| !status.draining && has_replica())
+    status.ready == Some(true)
 }

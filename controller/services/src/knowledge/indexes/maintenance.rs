@@ -190,7 +190,9 @@ impl KnowledgeService {
         scan.has_unpurged_documents |= index.has_unpurged_documents();
 
         if let Ok(tenant) = self.tenant(knowledge_base) {
-            index.set_wrapping_key(self.wrapping_key_name(tenant.kms_key.as_deref()));
+            index.set_wrapping_key(Some(super::manifest::wrapping_key_name(
+                tenant.kms_key.as_deref(),
+            )));
         }
         if !index.is_fully_maintained(self.segment_folder(knowledge_base).as_deref()) {
             schedule(IndexMaintenanceTask::Compact);

@@ -73,24 +73,21 @@ impl KnowledgeService {
     ) -> Result<(), Error> {
         let _manifest_lock = state.manifest_lock.lock().await;
         let tenant = self.tenant(&state.knowledge_base)?;
-        let wrapping_key = self.wrapping_key_name(tenant.kms_key.as_deref());
-        index.set_wrapping_key(wrapping_key.clone());
+        index.set_wrapping_key(Some(wrapping_key_name(tenant.kms_key.as_deref())));
         let position = index.position();
         if let Some(manifest) = index.unsaved_manifest() {
-            if wrapping_key.is_some() {
-                let keyring = &self.keyring;
-                let seal_context = manifest_seal_context(&state.knowledge_base);
-                let sealed = match keyring.seal(&tenant, &seal_context, &manifest.bytes).await {
-                    Ok(sealed) => sealed,
-                    Err(_) if index.has_unpurged_documents() => {
-                        // This leaves the manifest unsaved, so it is written again when the KMS is back.
-                        index.set_wrapping_key(None);
-                        Vec::new()
-                    }
-                    Err(error) => return Err(error.into()),
-                };
-                write_manifest(state, sealed).await?;
-            }
+            let keyring = &self.keyring;
+            let seal_context = manifest_seal_context(&state.knowledge_base);
+            let sealed = match keyring.seal(&tenant, &seal_context, &manifest.bytes).await {
+                Ok(sealed) => sealed,
+                Err(_) if index.has_unpurged_documents() => {
+                    // This leaves the manifest unsaved, so it is written again when the KMS is back.
+                    index.set_wrapping_key(None);
+                    Vec::new()
+                }
+                Err(error) => return Err(error.into()),
+            };
+            write_manifest(state, sealed).await?;
             index.mark_saved(&manifest);
         }
 
@@ -104,15 +101,6 @@ impl KnowledgeService {
             }
         })
         .await
-    }
-
-    /// Names the key that seals a tenant's manifests.
-    ///
-    /// There is none while version 0.1.0 may come back, which would erase nothing from an index. The keys of
-    /// the segments then stay in memory, and end with the process.
-    pub(super) fn wrapping_key_name(&self, kms_key: Option<&str>) -> Option<String> {
-        let name = kms_key.map_or("master".to_owned(), |label| format!("kms {label}"));
-        (self.raft.state().read(ReplicatedState::level) >= level::FEATURE_LEVEL_2).then_some(name)
     }
 
     /// Returns no bytes if the manifest is lost, and fails if the KMS is only out of reach.
@@ -170,6 +158,11 @@ async fn read_manifest(state: &KnowledgeBaseIndex) -> Result<Option<Vec<u8>>, Er
 async fn write_manifest(state: &KnowledgeBaseIndex, sealed: Vec<u8>) -> Result<(), Error> {
     let index_dir = state.index_dir.clone();
     offload_io(move || folder::write_manifest(&index_dir, &sealed)).await
+}
+
+/// Names the key that seals a tenant's manifests.
+pub(super) fn wrapping_key_name(kms_key: Option<&str>) -> String {
+    kms_key.map_or("master".to_owned(), |label| format!("kms {label}"))
 }
 
 /// The associated data of a manifest. It keeps the manifest from being opened as that of another knowledge base.

@@ -375,24 +375,6 @@ fn a_new_deployment_inherits_no_options_that_crossed_a_removal() {
     assert_eq!(settled_limits(world), [None; 2]);
 }
 
-#[test]
-fn a_shipment_needs_the_level_of_its_rows() {
-    let world = &mut deployed();
-    let needed = [
-        Command::RevokeKey(name("kept")),
-        limit_answers(None, Some(5)),
-    ]
-    .map(|command| {
-        world.apply(0, command);
-        let (shipment, _) = world.sites[0]
-            .state
-            .next_shipment(PartnerReplicationFeed::Decisions, 1 << 20)
-            .unwrap();
-        Command::Sites(PartnerSiteCommand::Merge(shipment.into())).level()
-    });
-    assert_eq!(needed, [1, 2]);
-}
-
 fn reseal(world: &mut World, at: usize, setting_id: &SettingId, was: &str, sealed: &str) {
     let resealed = ResealedSecret {
         subject: setting_id.clone(),
