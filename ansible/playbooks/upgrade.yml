@@ -47,6 +47,21 @@
       ansible.builtin.include_role:
         name: gpu
       when: inventory_hostname in groups['agents']
+    - name: Get the feature level
+      ansible.builtin.command: izar --json status
+      register: upgrade_running
+      changed_when: false
+      failed_when: false
+      check_mode: false
+      when: inventory_hostname in groups['controllers'] | default([])
+    - name: Check that the running nodes can work with the new ones
+      ansible.builtin.assert:
+        that: (upgrade_running.stdout | from_json).level | default(1) >= 5
+        fail_msg: >-
+          {{ inventory_hostname }}: nothing was changed, because the site is below feature level 5. Upgrade it to Izar 0.5.0
+          first, and run that release's release_level.yml (docs/migration.md)
+        quiet: true
+      when: upgrade_running.rc | default(1) == 0
     - name: Check that no model would stop
       ansible.builtin.include_role:
         name: agent
@@ -70,7 +85,7 @@
         key: "{{ (upgrade_status.rc == 0 and (upgrade_status.stdout | from_json).role == 'leader') | ternary('upgrade_last', 'upgrade_first') }}"
       changed_when: false
 
-# Before any restart, and with a file, because the running version may not have `izar level hold`.
+# Before any restart. Unlike `izar level hold`, the file also reaches a controller that is stopped.
 - name: Hold the feature level
   hosts: controllers
   become: true

@@ -1,6 +1,6 @@
 {{/*
 Refuses values of the wrong type, which Helm would convert silently: "1h" to 0, and "no" to true. Every template that
-reads values calls it first. It also fills in those left blank; with `--reuse-values`, newer values are unset.
+reads values calls it first. It also fills in those left blank.
 */}}
 {{- define "izar.checkTypes" }}
 {{- range $table := list "model" "controller" "agent" "service" "backup" }}

@@ -93,7 +93,7 @@ securityContext:
   value: {{ include "izar.model" . | sha256sum | quote }}
 {{- end }}
 
-{{/* Empty if model.wait is false. With `--reuse-values`, it may have no default. */}}
+{{/* Empty if model.wait is false. */}}
 {{- define "izar.waitsForModel" -}}
 {{- if ne (toString .Values.model.wait) "false" }}yes{{ end -}}
 {{- end }}

@@ -33,7 +33,7 @@ spec:
   serviceName: {{ .Release.Name }}-controller
   # A new controller waits for all the others, so they must start together. Updates still go one at a time.
   podManagementPolicy: Parallel
-  # Time for all nodes to reconnect, and longer than the effect of `must_attract_old_peers` in izar-container.
+  # Time for all nodes to reconnect.
   minReadySeconds: 20
   selector:
     matchLabels: {{- include "izar.labels" (list $ "controller") | nindent 6 }}

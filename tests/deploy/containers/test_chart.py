@@ -99,12 +99,6 @@ class Templates(unittest.TestCase):
         self.assertEqual(objects["ConfigMap", "izar-agent"]["data"]["values.toml"], EVERYTHING["agent"]["config"])
         self.assertIn({"name": "NCCL_DEBUG", "value": "WARN"}, pod["containers"][0]["env"])
 
-    def test_values_of_earlier_versions_are_enough(self):
-        # With `helm upgrade --reuse-values`, newer values have no default.
-        self.assertEqual(render({"agent": dict.fromkeys(("runtimeClassName", "config", "env"))}), render({}))
-        unset = dict.fromkeys(PLACEMENT)
-        self.assertEqual(render({"controller": unset, "agent": unset, "model": {"wait": None}}), render({}))
-
     def test_an_operators_anti_affinity_does_not_replace_separate_nodes(self):
         objects = render({"controller": PLACEMENT})
         statefulset = objects["StatefulSet", "izar-controller"]["spec"]

@@ -16,11 +16,11 @@ FULL = "1 without a place: a2: has no GPU left"
 
 
 def replica(agent, state="ready", retiring=False, **more):
-    return {"agent": agent, "state": state, "retiring": retiring, **more}
+    return {"agent": agent, "state": state, "retiring": retiring, "immovable_answers": 0, **more}
 
 
 def model(*workers, blocked="", **more):
-    return {"name": "m", "wanted": 1, "unmet": blocked, "blocked": blocked, "workers": list(workers), **more}
+    return {"name": "m", "wanted": 1, "blocked": blocked, "workers": list(workers), **more}
 
 
 def agent(name, standing=None, running=0, **more):
@@ -118,11 +118,6 @@ class Drain(unittest.TestCase):
         drain = self.drain(model(replica("a1"), replica("a2", "backoff")))
         self.assertEqual(drain.watch("all", None, None)["late"], ["m"])
         self.assertEqual(self.now, 600)
-
-    def test_the_first_release_s_answers_are_understood(self):
-        old = model(replica("a1"), blocked=FULL)
-        del old["blocked"]
-        self.assertEqual(self.drain(old).watch("spare", 600, 30)["refused"], [f"m ({FULL})"])
 
     def test_a_trial_starts_no_drain_where_the_answer_is_known(self):
         alone = "m (no other agent is in service)"

@@ -11,8 +11,7 @@ agent_settings: {}
 agent_environment: {}
 # Whether to enable izar-gpu.socket on servers with GPUs. Agents need it for automatic GPU repair, which also needs
 # agent_settings: {gpu: {mode: act}} (docs/operating.md).
-# Its earlier name, agent_remediation, still works.
-agent_gpu_repair: "{{ agent_remediation | default(false) }}"
+agent_gpu_repair: false
 # Networks of the controllers and the other agents. Default: those in the unit, which are all private networks.
 agent_networks: []
 # A directory for model files, as in /srv/models. Empty: they are in the data directory.

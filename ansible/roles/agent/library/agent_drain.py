@@ -32,7 +32,7 @@ MOVE_S = 600
 # getting requests, so the wait needs an end. The planner has the same limits for a worker that must stop first.
 GRACE_S = 30
 IN_PLACE_S = 900
-# The highest value of --within, which cuts no answer in any version.
+# The highest value of --within, which cuts no answer.
 DAY_S = 86400
 # The planner answers within a second or two.
 TRIAL_S = 60
@@ -50,8 +50,7 @@ class Model:
     def __init__(self, deployment: Json, agent: str) -> None:
         self.name: str = deployment["name"]
         self.engine: Json = deployment.get("engine") or {}
-        # Version 0.1.0 has only `unmet`, which includes reasons that pass by themselves.
-        self.why: str = deployment["blocked" if "blocked" in deployment else "unmet"]
+        self.why: str = deployment["blocked"]
 
         workers = deployment["workers"]
         here = [one for one in workers if agent in [part["agent"] for part in [one, *one.get("members", [])]]]
@@ -59,8 +58,7 @@ class Model:
         states_elsewhere = {one["state"] for one in workers if one not in here and not one["retiring"]}
         self.is_here = bool(here)
         self.is_retiring = any(one["retiring"] for one in here)
-        # Version 0.4.0 does not count them.
-        self.immovable_answers: int = sum(one.get("immovable_answers", 0) for one in here)
+        self.immovable_answers: int = sum(one["immovable_answers"] for one in here)
         self.is_sole = "ready" in states_here and "ready" not in states_elsewhere
         self.is_coming = bool(states_elsewhere & {"assigned", "fetching", "loading"})
         self.is_stuck = bool(self.why and states_here) and not self.is_coming

@@ -25,9 +25,6 @@ argument_specs:
       agent_gpu_repair:
         type: bool
         description: Whether to enable izar-gpu.socket, for automatic GPU repair.
-      agent_remediation:
-        type: bool
-        description: The earlier name of agent_gpu_repair.
       agent_models_dir:
         type: str
         description: A directory for model files, in place of the data directory.

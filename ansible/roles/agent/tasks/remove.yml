@@ -59,7 +59,7 @@
   delegate_to: "{{ agent_speaker | default(inventory_hostname, true) }}"
 
 - name: Make every controller forget it
-  ansible.builtin.command: izar agents forget {{ cluster_node }}
+  ansible.builtin.command: izar agents remove {{ cluster_node }}
   register: agent_forgotten
   changed_when: agent_forgotten.rc | default(1) == 0
   # A controller that is down or never saw the agent has nothing to forget.
