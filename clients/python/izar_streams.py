@@ -9,13 +9,12 @@
 Accepts the same arguments as `openai.OpenAI` and `chat.completions.create`, and yields the package's own chunks, each exactly
 once. If a connection breaks, it repeats the request on the next controller, with the id of the last event. After `patience_s`
 seconds without progress it gives up and raises the last exception. Errors that a retry cannot fix (a status below 500) are raised at once.
-Needs Python 3.9 and `openai` 2.
+Needs Python 3.9 and `openai` 2 or newer.
 """
 
 import json
 import time
 
-import httpx
 import openai
 from openai.types.chat import ChatCompletionChunk
 
@@ -25,7 +24,7 @@ class BrokenOff(Exception):
 
 
 # Errors that another controller, or a later attempt, may not have.
-PASSING = (BrokenOff, openai.APIConnectionError, openai.InternalServerError, httpx.TransportError)
+PASSING = (BrokenOff, openai.APIConnectionError, openai.InternalServerError)
 
 
 class Streams:
@@ -66,7 +65,7 @@ class Place:
         # Without an id to resume from, the answer starts again. So chunks before the first id are held back until it arrives.
         waiting = []
         with client.chat.completions.with_streaming_response.create(**request) as response:
-            for event_id, data in events(lines(response.iter_bytes())):
+            for event_id, data in events(lines(body(response))):
                 if data == "[DONE]":
                     yield from waiting
                     return
@@ -79,6 +78,14 @@ class Place:
                     yield from waiting
                     waiting = []
         raise BrokenOff("the connection closed before the answer was complete")
+
+
+def body(response):
+    """Yields the body's bytes. `openai` does not wrap these errors, and their classes depend on its HTTP library."""
+    try:
+        yield from response.iter_bytes()
+    except Exception as error:
+        raise BrokenOff(f"the connection broke: {error}") from error
 
 
 def lines(pieces):

@@ -4,7 +4,8 @@
     cargo build --release && python3 tests/bench/hospital.py [documents] [speech] [training] [adapters]
 
 Izar is measured through its API, in a cluster that this program starts. Both sides use all cores. Prints the
-medians and their ratio. The search is measured by controller/search/examples/search.rs.
+medians and their ratio. The search is measured by controller/search/examples/search.rs. The versions are fixed,
+so that figures stay comparable.
 """
 
 import argparse

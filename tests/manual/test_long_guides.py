@@ -17,7 +17,7 @@ from reader import CHAT, COMMAND_S, LAST_REQUEST, ROOT, Reader, free_ports
 from testbed import Testbed
 
 GOLDEN = ROOT / "tests/golden"
-LM_EVAL = ("lm-eval[api]==0.4.13", "datasets==5.2.0", "transformers==5.27.1")
+LM_EVAL = ("lm-eval[api]==0.4.13", "datasets==5.3.0", "transformers==5.27.1")
 # In place of arc_easy, which lm_eval would download.
 TASK = {
     "task": "capitals",

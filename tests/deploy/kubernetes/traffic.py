@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-import httpx
+import httpx2
 import openai
 from izar_streams import Streams
 
@@ -33,7 +33,7 @@ class Traffic:
         self.counting = threading.Lock()
 
         tls = ssl.create_default_context(cafile=ca)
-        self.http = httpx.Client(verify=tls, trust_env=False, event_hooks={"request": [self.count_attempt]})
+        self.http = httpx2.Client(verify=tls, trust_env=False, event_hooks={"request": [self.count_attempt]})
         self.api = openai.OpenAI(base_url=URL, api_key=key, http_client=self.http, timeout=RETRY_S, max_retries=RETRIES)
         self.streams = Streams([URL], patience_s=RETRY_S, api_key=key, http_client=self.http, timeout=RETRY_S)  # type: ignore[no-untyped-call]
 
@@ -78,6 +78,6 @@ class Traffic:
     def read_files(self) -> dict[str, bytes]:
         return {file: self.api.files.content(file).read() for file in self.files}
 
-    def count_attempt(self, _: httpx.Request) -> None:
+    def count_attempt(self, _: httpx2.Request) -> None:
         with self.counting:
             self.attempts += 1
