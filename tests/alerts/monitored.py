@@ -67,7 +67,7 @@ class Site(Changing):
             config.write_text(text + (settings or {}).get(node, ""))
         self.start(*nodes)
         self.start_prometheus([node for node in nodes if node in CONTROLLERS])
-        self.wait("level 4", lambda: self.admin("level")["usable"] >= 4)
+        self.wait("a quorum", lambda: self.izar("tenants list"))
         self.key = self.deploy() if AGENT in nodes else self.admin("keys create")["key"]
         self.wait("a scrape", lambda: self.query("min(up) == 1"))
 

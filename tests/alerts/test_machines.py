@@ -80,7 +80,7 @@ class Machines(unittest.TestCase):
             site.kill(C1)
             shutil.rmtree(site.folder / C1)
             site.start(C1)
-            site.wait("level 4", lambda: site.admin("level")["usable"] >= 4)
+            site.wait("a quorum", lambda: site.izar("tenants list"))
             site.izar("backup --to backups --keep 2")
             fired("a")
             site.izar("backup --to backups --keep 2 --remove-foreign")

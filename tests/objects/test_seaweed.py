@@ -5,7 +5,6 @@ import pathlib
 import random
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
 
 import openai
 
@@ -82,26 +81,12 @@ class Restores(WithSeaweed):
     OPTIONS = ""
     uses_store = False
 
-    @classmethod
-    def start(cls):
-        if not cls.uses_store:
-            data = cls.config(0).with_name("data")
-            data.mkdir(0o700, parents=True)
-            (data / "hold-level").touch()
-        super().start()
-
     def test_older_files_stay_and_no_other_cluster_deletes_wanted_objects(self):
         client = self.openai(max_retries=5)
         older = upload(client)
         self.stop()
         Restores.uses_store = True
-        with mock.patch.object(Restores, "wait_for_store"):
-            self.start()
-        # The release must still be able to read everything.
-        upload(client, b"held")
-        self.assertEqual((self.izar("objects")["active"], self.objects("/")), (False, set()))
-        self.izar("level release")
-        self.wait_for_store()
+        self.start()
         shared = upload(client)
         backup = self.izar(f"backup --to {self.folder}/backups")["kept_as"]
         of_tenant = self.izar(f"tenants backup default --to {self.folder}/backups")["kept_as"]

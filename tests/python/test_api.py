@@ -193,7 +193,7 @@ class Api(Cluster):
         self.refused(40401, stranger.chat.complete, **HELLO, context_id=context)
         self.refused(40401, stranger.contexts.get, context)
         self.refused(40401, stranger.contexts.delete, context)
-        self.assertEqual(self.izar("contexts delete ward --all --dry-run")["contexts"], 1)
+        self.assertEqual(self.izar("contexts remove ward --all --dry-run")["contexts"], 1)
         self.assertEqual([line["turns"] for line in client.contexts.list()["data"]["contexts"]], [3])
         client.contexts.delete(context)
         self.refused(40401, self.client(pair).chat.complete, **HELLO, context_id=context)

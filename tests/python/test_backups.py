@@ -15,7 +15,6 @@ class Incremental(Cluster):
         return self.izar(f"backup list --to {self.folder}/backups")["backups"]
 
     def test_a_chain_is_small_needs_its_bases_and_restores_nothing_that_was_erased(self):
-        until(lambda: self.izar("status")["level"] >= 2)
         client = self.client(self.pair(), max_retries=3)
         data = self.config(0).with_name("data")
         erased = client.chat.complete(**HELLO)["data"]["context_id"]
@@ -72,7 +71,6 @@ class Incremental(Cluster):
 class Verification(Cluster):
     def setUp(self):
         super().setUp()
-        until(lambda: self.izar("status")["level"] >= 2)
         self.place = self.folder / self._testMethodName
 
     def backup(self, options=""):

@@ -60,16 +60,8 @@ def codes(results):
     return [error["code"] if error else 200 for error in errors]
 
 
-def wait_for_level(cluster):
-    for at in range(len(cluster.endpoints)):
-        until(lambda at=at: cluster.izar("level", at)["usable"] >= 2)
-
-
 class Batches(Cluster):
     OPTIONS = "--echo-next-ms 5"
-
-    def setUp(self):
-        wait_for_level(self)
 
     def tenant(self, name, options=""):
         self.izar(f"tenants set {name} {options}")
@@ -158,7 +150,7 @@ class Batches(Cluster):
         self.enterContext(self.hold(10))
         client = self.openai()
         for commands, code in [
-            (["revoke {}", "delete {}"], "invalid_api_key"),
+            (["revoke {}", "remove {}"], "invalid_api_key"),
             (["set {} --expires 2020-01-01T00:00:00Z"], "expired_api_key"),
             (["set {} --operations files"], "out_of_scope"),
             (["set {} --networks 192.0.2.0/24"], "out_of_scope"),

@@ -8,14 +8,11 @@ import openai
 import sites
 from cluster import Cluster, until
 from sites import A, B
-from test_batches import CHAT, ENDLESS, chat, codes, ended, has_answered, results, submit, wait_for_level
+from test_batches import CHAT, ENDLESS, chat, codes, ended, has_answered, results, submit
 from test_storage import read, sealed_texts
 
 
 class Controllers(Cluster):
-    def setUp(self):
-        wait_for_level(self)
-
     def test_each_line_is_answered_and_charged_once_although_leaders_die(self):
         # A line that was charged twice would leave another one without a call.
         key = self.change("keys create --calls-per-day 300 --max-concurrent 16")
@@ -112,7 +109,6 @@ class Controllers(Cluster):
 
 class Sites(sites.Sites):
     def setUp(self):
-        wait_for_level(self)
         self.a, self.b = (self.openai(at=at, max_retries=10) for at in (A, B))
 
     def test_the_other_site_shows_cancels_and_erases_a_batch(self):

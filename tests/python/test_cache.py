@@ -60,7 +60,6 @@ class Memory(Cached):
         file = self.http.post(files, headers=headers, data={"purpose": "assistants"}, files={"file": ("a.txt", b"kept")}).json()
         self.assertEqual([self.result("again", key=key) for key in (None, bystander, None)], ["miss", "miss", "hit"])
 
-        until(lambda: self.izar("level", 1)["usable"] >= 2)
         for tenant, expected in [(self.project, ["miss", "hit", "hit"]), ("", ["miss", "miss", "hit"])]:
             self.izar(f"cache clear {tenant}", 1)
             self.change("tenants list")

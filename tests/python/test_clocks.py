@@ -27,12 +27,8 @@ class Site(unittest.TestCase):
             with (self.bed.folder / f"{node}.toml").open("a") as file:
                 file.write("alerts.keep_firing_s = 4\n")
         self.bed.start(*controllers, AGENT)
-        self.wait_for_level(3)
+        self.wait_for_date(True)
         self.key = self.bed.deploy()
-
-    def wait_for_level(self, level, node=C1):
-        self.bed.until(f"level {level}", lambda: self.bed.admin("level", node)["usable"] >= level)
-        self.wait_for_date(True, node)
 
     def shift(self, seconds, *nodes):
         clocks.shift(seconds, *(self.bed.folder / f"{node}.toml" for node in nodes))
@@ -158,40 +154,6 @@ class OneController(Site):
         self.confirm(3 * DAY, "--keep-ages")
         self.assert_expire_in(4 * DAY, 2)
 
-    def test_a_site_whose_level_is_held_is_protected_too(self):
-        (self.bed.folder / C1).mkdir(0o700)
-        (self.bed.folder / C1 / "hold-level").touch()
-        for node in (C1, AGENT):
-            self.bed.write(node, [C1])
-        self.bed.start(C1, AGENT)
-        self.wait_for_date(True)
-        self.key = self.bed.deploy()
-        response = self.say()
-
-        self.shift(YEAR, C1)
-        self.wait_for_alert(True)
-        self.restart(YEAR, C1)
-        self.wait_for_date(False)
-        self.assertTrue(self.reads(response))
-        self.bed.izar("tenants set pilot")
-        self.bed.izar("projects set trial --tenant pilot")
-        self.bed.izar("tenants erase pilot -y")
-        self.shift(0, C1)
-        self.wait_for_date(True)
-        self.assertTrue(self.reads(response))
-
-        # An erasure from the future neither blocks an upload nor keeps the next erasure from covering it.
-        key = self.bed.admin("keys create --project trial")["key"]
-        file = self.bed.api(key, "POST /v1/files", data={"purpose": "assistants"}, files={"file": ("a.txt", b"a")})
-        self.bed.izar("tenants erase pilot -y")
-        self.assertEqual(self.bed.request(key, f"GET /v1/files/{file['id']}").status_code, 404)
-
-        self.restart(2 * DAY, C1)
-        self.wait_for_date(False)
-        self.confirm(2 * DAY)
-        self.bed.until("the expiry", lambda: not self.stored())
-        self.assertLess(self.bed.admin("level")["usable"], 3)
-
 
 class ThreeControllers(Site):
     def test_one_clock_is_outvoted_and_a_long_stop_ages_data_only_once_it_is_confirmed(self):
@@ -240,7 +202,7 @@ class TwoSites(Site):
         self.shift(100 * DAY, C1)
         bed.start(C1, other, AGENT)
         for node in (C1, other):
-            self.wait_for_level(3, node)
+            self.wait_for_date(True, node)
         self.key = bed.deploy()
         self.say()
         self.assert_expire_in(DAY, 1, other)

@@ -65,7 +65,7 @@ class Controllers(unittest.TestCase):
         for answer in clients.stored:
             stored = bed.api(key, f"GET /v1/responses/{answer['id']}", node=left[-1])
             self.assertEqual(stored["output"], answer["output"])
-        bed.izar("contexts delete default --all", left[0])
+        bed.izar("contexts remove default --all", left[0])
         with bed.admin_client(left[0]) as client:
             bed.until("the purge", lambda: client.get("/v1/erasures").json()["log_purged"])
         bed.wait_for_agreement(*left)
@@ -75,17 +75,12 @@ class Controllers(unittest.TestCase):
 
     def test_unsafe_changes_are_refused_and_a_controller_gets_a_new_address(self):
         bed = self.bed
-        (bed.folder / C1).mkdir()
-        (bed.folder / C1 / "hold-level").touch()
         for node in (C1, C2, C3, AGENT):
             bed.write(node, [C1, C2, C3])
         bed.start(C1, C2, C3, AGENT)
         for node in (C1, C2, C3):
             bed.wait_for_quorum(node)
         free = bed.quic(C4)
-        self.refused(f"add {C4} {free}", "needs feature level 2")
-        bed.izar("level release")
-        bed.until("level 2", lambda: bed.admin("level")["level"] >= 2)
         key = bed.deploy()
 
         self.refused(f"add {C2} {free}", f"{C2} already exists")
@@ -166,7 +161,7 @@ class Controllers(unittest.TestCase):
         bed.write(other, [other], ("a", bed.address(C1, "partner")))
         bed.start(C1, AGENT, other)
         bed.wait_for_partner(C1)
-        bed.until("level 2", lambda: bed.admin("level")["usable"] >= 2)
+        bed.wait_for_quorum(C1)
         key = bed.deploy()
         self.refused(f"remove {C1}", "only voting controller")
 

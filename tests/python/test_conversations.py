@@ -16,12 +16,6 @@ def texts(api, conversation):
 
 
 class Conversations(Sites):
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        for at in (A, B):
-            until(lambda at=at: cls.izar("level", at)["usable"] >= 3)
-
     def respond(self, api, said, **fields):
         return api.responses.create(model="echo", input=said, max_output_tokens=3, **fields)
 

@@ -139,7 +139,6 @@ class Models(Cluster):
                 edit(folder / "tokenizer.json", add_markers)
             cls.izar(f"models import {folder} --name {golden}")
             cls.serve(golden, golden, "--quant f32 --cache-type f32 --cache-mib 32")
-        until(lambda: cls.izar("level")["usable"] >= 3)
 
     def ask(self, path, status=200, key=None, **fields):
         headers = {"Authorization": f"Bearer {key or self.ready['key']}"}

@@ -33,7 +33,6 @@ class Life(Cluster):
     OPTIONS = "--controllers 1"
 
     def setUp(self):
-        until(lambda: self.izar("status")["level"] >= 3)
         self.project = self._testMethodName[-30:].replace("_", "")
         self.izar(f"projects set {self.project}")
         self.key = self.izar(f"keys create --project {self.project}")
@@ -243,7 +242,6 @@ class Embedders(Life):
 class Sites(TwoSites):
     def test_versions_attributes_settings_and_expiry_reach_the_other_site(self):
         a, b = self.openai(at=A, max_retries=5), self.openai(at=B, max_retries=5)
-        until(lambda: all(self.izar("status", at)["level"] >= 3 for at in (A, B)))
         store = a.vector_stores.create()
         old = add(a, store, ("old.md", b"dose"))
         self.settle()

@@ -26,8 +26,6 @@ class Users:
     """Put this before a cluster among the bases of a test class."""
 
     def setUp(self):
-        for at in range(len(self.endpoints)):
-            until(lambda at=at: self.izar("level", at)["usable"] >= 3)
         self.api = self.openai(max_retries=5)
 
     def printed(self, words, user, at=A, **options):
@@ -158,7 +156,6 @@ class OneSite(Users, Cluster):
         self.assertRaises(openai.UnprocessableEntityError, create, **guess, user="repeater")
 
     def test_refusals_name_their_user_and_route_and_an_erased_user_is_no_request(self):
-        until(lambda: self.izar("level")["usable"] >= 4)
         self.izar("routes set desk echo")
         requests = [self.respond("refused", model="desk")._request_id]
         for user, headers in (("refused", {}), ("overruled", {HEADER: "refused"})):

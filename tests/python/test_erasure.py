@@ -5,15 +5,11 @@ import shutil
 import clocks
 from cluster import Cluster, until
 from sites import A, B, Sites
-from test_batches import wait_for_level
 from test_storage import read, sealed_texts
 
 
 class Ward:
     """Stores and reads a tenant's data. Put this before a cluster among the bases of a test class."""
-
-    def setUp(self):
-        wait_for_level(self)
 
     def project(self, name, tenant, at=0):
         """Returns the key of a new project."""

@@ -2,15 +2,12 @@
 
 import itertools
 import json
-import unittest
 
-from changing import Changing
-from cluster import ROOT, until
+from cluster import ROOT
 from drawn import noise
 from izar_client import APIError
 from test_batches import CHAT, chat, lines
 from test_images import Sighted
-from test_storage import sealed_texts
 
 SCOPES = "chat completions embeddings models usage files search audio tuning documents".split()
 CURRENT = ("listed", "withdrawn", "replaced")
@@ -46,7 +43,6 @@ class FileAccess(Sighted):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        until(lambda: cls.izar("level")["usable"] >= 5)
         cls.izar(f"models import {ROOT}/tests/golden/llama --name tiny")
         cls.serve("tiny", "tiny")
         cls.keys = {}
@@ -192,44 +188,3 @@ class FileAccess(Sighted):
         self.refused(40301, chatter.chat.complete, **ask, context_id=context)
         self.assertEqual(reader.contexts.get(context, image=0)["data"], shown)
         reader.chat.complete(**ask, context_id=context)
-
-
-class Level(unittest.TestCase):
-    def test_documents_from_a_lower_level_stay_closed_after_their_knowledge_bases_are_deleted(self):
-        bed, nodes = Changing(), ("a-c1", "a-agent")
-        self.addCleanup(bed.close)
-        data = bed.folder / "a-c1"
-        data.mkdir()
-        (data / "hold-level").touch()
-        for node in nodes:
-            bed.write(node, ["a-c1"])
-        bed.start(*nodes)
-        bed.wait_for_quorum("a-c1")
-        key, chatter = bed.deploy(), bed.admin("keys create --operations chat")["key"]
-
-        def upload():
-            form = {"data": {"purpose": "assistants"}, "files": {"file": ("a.txt", SECRET.encode())}}
-            return bed.api(key, "POST /v1/files", **form)["id"]
-
-        def add(file):
-            store = "/v1/vector_stores/" + bed.api(key, "POST /v1/vector_stores", {"model": "echo"})["id"]
-            bed.api(key, f"POST {store}/files", {"file_id": file})
-            bed.until("the document", lambda: bed.api(key, f"GET {store}/files/{file}")["status"] == "completed")
-            return store
-
-        def attach(file):
-            body = {"model": "echo", "messages": user({"type": "file", "file_id": file}), "max_tokens": 1}
-            return bed.request(chatter, f"POST {CHAT}", body).status_code
-
-        files = [upload() for _ in range(3)]
-        first, second = map(add, files[:2])
-        self.assertEqual([attach(file) for file in files], [403, 403, 200])
-
-        unmarked = sealed_texts(data)
-        bed.izar("level release")
-        bed.until("level 5", lambda: bed.admin("level")["usable"] >= 5)
-        # This does not wait for the leader's marks. Only the leader can mark the other file.
-        bed.api(key, f"DELETE {first}")
-        bed.until("both marks", lambda: len(sealed_texts(data) - unmarked) >= 2)
-        bed.api(key, f"DELETE {second}")
-        self.assertEqual([attach(file) for file in files], [403, 403, 200])

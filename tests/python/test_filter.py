@@ -137,7 +137,8 @@ class Filter(Projects):
         for written, expected in [
             (b"[secret] drop\nmerger\n", "line 1: `drop` is not a verdict"),
             (b"[secret] block\nmerger\n[allow]\nMERGER\n", "line 2: this term is allowed in line 4"),
-            ("[secret] block\n内幕消息\n夜莺".encode("gb18030")[:-1], "line 3 has bytes that are not valid"),
+            ("[secret] block\n内幕消息\n夜莺".encode("gb18030"), "name its encoding"),
+            ("[secret] block\n内幕消息\n夜莺".encode("utf-16")[:-1], "line 3 has bytes that are not valid"),
             (b"[secret] block\nmerger;bid;offer\n[other] drop\n", "line 3: `drop` is not a verdict"),
         ]:
             path.write_bytes(written)

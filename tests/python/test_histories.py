@@ -49,7 +49,6 @@ class Sites(unittest.TestCase):
     def start(self, *nodes):
         self.bed.start(*nodes)
         for node in nodes:
-            self.bed.until("level 3", lambda node=node: self.bed.admin("level", node)["usable"] >= 3)
             self.bed.wait_for_quorum(node)
 
     def wipe(self, node):
@@ -220,63 +219,6 @@ class Backups(Sites):
         self.check_listed([self.backup("--keep 1 --remove-foreign")], [])
         self.bed.izar(f"tenants restore default {old}")
         self.assertEqual([self.has(erased), self.has(kept)], [False, True])
-
-
-class Upgraded(Sites):
-    def test_backups_without_an_id_are_told_apart_before_and_after_the_level_rises(self):
-        self.bed.write(A, [A])
-        self.install_old()
-        pilot = [self.backup()]
-        for _ in range(25):
-            self.upload()
-        pilot.append(self.backup())
-        self.wipe(A)
-        self.install_old()
-        kept, erased, erased_later = (self.upload() for _ in range(3))
-        oldest, source = self.backup(), self.backup()
-        self.bed.api(self.key, f"DELETE /v1/files/{erased}")
-        newer = self.backup()
-        shutil.copytree(self.folder / self.place, self.folder / "unnamed")
-
-        self.upgrade()
-        self.check_listed([oldest, source, newer], pilot)
-        self.bed.api(self.key, f"DELETE /v1/files/{erased_later}")
-        self.check_listed([source, newer, self.backup("--keep 3")], pilot)
-        for place, expected in [("backups", [True, False, False]), ("unnamed", [True, False, True])]:
-            self.place = place
-            self.wipe(A)
-            self.restore(source)
-            self.bed.start(A)
-            self.assertEqual([self.has(file) for file in (kept, erased, erased_later)], expected)
-
-    def test_a_later_erasure_of_a_tenant_applies_to_an_old_backup_although_the_agents_are_gone(self):
-        bed = self.bed
-        bed.write(A, [A])
-        bed.write("a-agent", [A])
-        self.install_old()
-        bed.start("a-agent")
-        self.key = bed.deploy()
-        file, backup = self.upload(), self.backup()
-        self.upgrade()
-        bed.izar("tenants erase default")
-        self.backup()
-        bed.kill("a-agent")
-        self.wipe(A)
-        self.restore(backup)
-        bed.start(A)
-        self.assertEqual([self.has(file), self.has(self.upload())], [False, True])
-
-    def install_old(self):
-        """A site that stays at level 1 writes the backups of the first release."""
-        (self.folder / A).mkdir(0o700)
-        (self.folder / A / "hold-level").touch()
-        self.bed.start(A)
-        self.bed.wait_for_quorum(A)
-        self.new_key()
-
-    def upgrade(self):
-        (self.folder / A / "hold-level").unlink()
-        self.bed.until("level 3", lambda: self.bed.admin("level")["usable"] >= 3)
 
 
 class Lives(Sites):

@@ -132,8 +132,8 @@ class Hospital(Cluster):
     def test_jobs_that_diverge_or_are_cancelled_leave_no_model(self):
         client, data = self.openai(), EXAMPLES / "training.jsonl"
         models = client.models.list().data
-        self.assertIn("the loss diverged", self.run_izar("tune", "start", "--model", CHAT, "--data", data, "--learning-rate-multiplier", 1000, status=1))
-        job = self.run_izar("tune", "start", "--model", CHAT, "--data", data, "--detach").strip()
+        self.assertIn("the loss diverged", self.run_izar("tune", "create", "--model", CHAT, "--data", data, "--learning-rate-multiplier", 1000, status=1))
+        job = self.run_izar("tune", "create", "--model", CHAT, "--data", data, "--detach").strip()
         self.assertEqual(client.fine_tuning.jobs.cancel(job).status, "cancelled")
         self.assertIn("already ended", self.refusal(client.fine_tuning.jobs.cancel, job))
         self.assertEqual([job.status for job in client.fine_tuning.jobs.list()][:2], ["cancelled", "failed"])

@@ -10,7 +10,7 @@ from cluster import Cluster, until
 from drawn import TINY, gradient, noise, url, user
 from izar_streams import Streams
 from sites import A, B, Sites
-from test_batches import results, submit, wait_for_level
+from test_batches import results, submit
 from test_deepseek import stat
 from test_storage import read, sealed_texts
 
@@ -20,7 +20,6 @@ PHOTO = noise(0, 1400, 1100)
 
 
 def deploy(cluster, options=""):
-    wait_for_level(cluster)
     cluster.izar(f"models import {TINY} --name sight")
     cluster.izar(f"models deploy sight --quant f32 --cache-type f32 --cache-mib 16 {options}")
     for at in range(len(cluster.endpoints)):

@@ -159,7 +159,6 @@ class Knowledge(Cluster):
     def test_a_removed_document_is_in_no_search_cache_response_file_or_restored_backup(self):
         volume, backups = self.folder / "volume", self.folder / "backups"
         volume.mkdir()
-        until(lambda: self.izar("level")["usable"] >= 5)
         self.change(f"tenants set ward --storage {volume}")
         self.change("projects set care --tenant ward --cache repeatable")
         self.change("projects set office --cache repeatable")

@@ -55,7 +55,6 @@ class Withdrawn(Keys):
     def setUp(self):
         self.tls = ssl.create_default_context(cafile=self.ready["ca"])
         self.recover()
-        until(lambda: self.izar("status")["level"] >= 3)
 
     @contextlib.contextmanager
     def paused(self, *numbers):

@@ -35,7 +35,7 @@ import hubs
 import limits_page
 from cluster import IZAR, ROOT, Cluster, until
 from limits_page import Row
-from test_batches import CHAT, chat, ended, lines, submit, wait_for_level
+from test_batches import CHAT, chat, ended, lines, submit
 from test_guards import SLOW_PAGE
 from waiting import LONG_WORK_LIMIT_S
 
@@ -290,7 +290,6 @@ class Calls(Cluster):
     @classmethod
     def setUpClass(cls):
         super().setUpClass()
-        wait_for_level(cls)
         cls.settings = cls.config(0).read_text()
         cls.izar("models import --echo --name slow --first-ms 60000 --next-ms 60000")
         cls.izar("models deploy slow")

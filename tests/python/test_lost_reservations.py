@@ -23,7 +23,6 @@ class LostReservations(Cluster):
         return sorted(line["reserved_tokens"] for line in self.izar("usage")["usage"] if line["reserved_tokens"])
 
     def test_the_quota_gets_back_what_was_not_computed(self):
-        until(lambda: self.izar("status")["level"] >= 4)
         (running, _), (restarted, _), (frozen, rest) = streams = [self.begin(at) for at in range(3)]
         for _, lines in streams:
             for _ in range(20):

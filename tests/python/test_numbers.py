@@ -4,15 +4,12 @@ import json
 import random
 import re
 import shutil
-import unittest
 from urllib.parse import quote, unquote
 
 import httpx
 import openai
-from changing import Changing
 from cluster import ROOT, Cluster, until
 from faker import Faker
-from testbed import Failure
 from waiting import HANG_LIMIT_S
 
 KINDS = "id-number bank-card mobile-number email-address"
@@ -218,27 +215,3 @@ class Numbers(Cluster):
             "The word list found phones (mask, 2), watch (flag, 1), names (mask, 1)",
             [event.message for event in events],
         )
-
-
-class Level(unittest.TestCase):
-    def test_numbers_and_placeholders_wait_until_every_controller_knows_them(self):
-        bed, node = Changing(), "a-c1"
-        self.addCleanup(bed.close)
-        (bed.folder / node).mkdir()
-        (bed.folder / node / "hold-level").touch()
-        bed.write(node, [node])
-        bed.start(node)
-        bed.wait_for_quorum(node)
-        bed.izar("tenants set ward")
-        bed.izar("projects set ward --tenant ward")
-
-        file = bed.folder / "list.txt"
-        file.write_text("[secret] block\nmerger\n")
-        bed.izar(f"filters set ward {file}")
-        file.write_text("[cards] block bank-card\n")
-        self.assertRaisesRegex(Failure, "needs feature level 3", bed.izar, f"filters set ward {file}")
-        file.write_text("[cards] pseudonymize bank-card\n")
-        self.assertRaisesRegex(Failure, "needs feature level 4", bed.izar, f"filters set ward {file}")
-        bed.izar("level release")
-        bed.until("level 4", lambda: bed.admin("level")["level"] >= 4)
-        bed.izar(f"filters set ward {file}")

@@ -6,8 +6,6 @@ import re
 from sites import Sites
 
 TYPES = {"object": dict, "array": list, "string": str, "integer": int, "number": (int, float), "boolean": bool}
-# Copies of other fields, for the first release.
-OLD_NAMES = {"remedy", "remedies", "mend"}
 
 
 class Document(Sites):
@@ -56,7 +54,7 @@ class Document(Sites):
 
     def check(self, value, schema):
         """Stricter than JSON Schema: every field must be described."""
-        described = self.fields(value, schema) | OLD_NAMES
+        described = self.fields(value, schema)
         assert not isinstance(value, dict) or set(value) <= described, (set(value) - described, schema)
 
     def compare(self, response, status=200):
@@ -79,6 +77,9 @@ class Document(Sites):
         method, url = route.replace(" ", f" {self.endpoints[0]}/admin").split()
         headers = {"Authorization": f"Bearer {self.ready['key']}"}
         return self.compare(self.http.request(method, url, json=body, headers=headers), status)
+
+    def test_every_schema_has_a_name_that_a_generated_class_can_take(self):
+        self.assertEqual([name for name in self.document["components"]["schemas"] if not name.isidentifier()], [])
 
     def test_the_admin_api_is_as_described(self):
         self.admin("PUT /v1/tenants/bank", {"weight": 2})

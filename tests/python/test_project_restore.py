@@ -44,7 +44,6 @@ class Restoring(Cluster):
     """Each test has a tenant and a project of its own, under one name."""
 
     def setUp(self):
-        until(lambda: self.izar("level")["usable"] >= 4)
         self.project = f"p{secrets.token_hex(4)}"
         self.izar(f"tenants set {self.project}")
         self.izar(f"projects set {self.project} --tenant {self.project}")
@@ -167,7 +166,6 @@ class OneSite(Restoring):
         self.assertIn("cannot restore mistake.txt: restored before", self.refusal(backup, "--only mistake.txt --yes"))
 
     def test_a_file_that_was_in_a_knowledge_base_stays_closed_without_its_document(self):
-        until(lambda: self.izar("level")["usable"] >= 5)
         api = self.api
         store = api.vector_stores.create()
         listed, removed = (add(api, store, (name, b"aspirin")) for name in ("listed.txt", "removed.txt"))

@@ -64,7 +64,7 @@ class Responses(Cluster):
         self.change("projects set drafts")
         key = self.change("keys create --project drafts")["key"]
         self.api(0, key).cancel(self.create(0, key, background=True, max_output_tokens=30_000).id)
-        self.assertEqual(self.izar("contexts delete drafts --all --dry-run")["contexts"], 1)
+        self.assertEqual(self.izar("contexts remove drafts --all --dry-run")["contexts"], 1)
 
     def test_the_result_of_a_tool_needs_a_stored_call(self):
         first = self.create(input=[{"type": "function_call", "call_id": "c1", "name": "f", "arguments": "{}"}])

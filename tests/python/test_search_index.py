@@ -9,9 +9,6 @@ from test_knowledge import BY_WORDS, add, found, segments
 
 
 class Indexes(Cluster):
-    def setUp(self):
-        until(lambda: self.izar("level")["level"] >= 2)
-
     def home(self, at):
         return self.config(at).with_name("data") / "search"
 

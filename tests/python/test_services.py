@@ -190,7 +190,6 @@ class Hsm(Configured):
         line = f'cc -shared -fPIC -I/usr/include/p11-kit-1 -D{habit} -DSOFTHSM="{SOFTHSM}" -o {module}'
         subprocess.run([*line.split(), Path(__file__).with_name("vendor_hsm.c")], check=True)
         table = f'[kms]\nmodule = "{module}"\ntoken = "izar"\npin_file = "{self.hsm}/pin"\nkey = "models"\n'
-        until(lambda: self.izar("level")["level"] >= 2)
         self.configure(table + more)
 
     def encrypt(self, name):

@@ -4,7 +4,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import openai
-from cluster import until
 from test_document_life import Life, upload
 from test_knowledge import add
 from waiting import HANG_LIMIT_S
@@ -20,7 +19,6 @@ def together(call, arguments):
 class Simultaneous(Life):
     def setUp(self):
         super().setUp()
-        until(lambda: self.izar("level")["usable"] >= 4)
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
         self.socket = httpx.Client(transport=transport, base_url="http://localhost/v1/", timeout=HANG_LIMIT_S)
         self.addCleanup(self.socket.close)

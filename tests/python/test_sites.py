@@ -255,9 +255,9 @@ class Together(Sites):
         self.assertGreaterEqual(copy["checkpointed"][1], proof["proofs"][-1]["checkpoint"]["last"])
 
         self.change("audit hold case-7 --reason subpoena")
-        self.assertIn("legal hold", self.fails("contexts delete watched --all", B))
+        self.assertIn("legal hold", self.fails("contexts remove watched --all", B))
         self.change("audit release case-7", B)
-        self.change("contexts delete watched --all", B)
+        self.change("contexts remove watched --all", B)
         self.assertIn("have been erased", self.fails(f"audit texts {request}"))
 
     def test_a_text_that_cannot_be_read_follows_later(self):

@@ -32,7 +32,8 @@ class Pair(unittest.TestCase):
                 config.write_text(text + (settings or {}).get(site, ""))
             bed.write(f"{site}-agent", members)
             self.start(*members, f"{site}-agent")
-        bed.until("level 5", lambda: all(bed.admin("level", node)["usable"] >= 5 for node in (A, B)))
+        for node in (A, B):
+            bed.wait_for_quorum(node)
         self.key = bed.deploy()
         self.wait_for(a=[], b=[])
 

@@ -50,7 +50,7 @@ class Disasters(Sites):
         self.change("models alias old echo")
         backup = self.izar(f"backup --to {self.folder}", B)["kept_as"]
         later = self.client(pair, B).chat.complete(**HELLO)["data"]["context_id"]
-        for words in (f"keys revoke {doomed['id']}", f"keys delete {doomed['id']}", "models unalias old", f"contexts delete default {erased}"):
+        for words in (f"keys revoke {doomed['id']}", f"keys remove {doomed['id']}", "models unalias old", f"contexts remove default {erased}"):
             self.change(words, B)
         trails = len(self.izar("sites audit")["trails"])
 

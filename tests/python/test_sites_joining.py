@@ -30,7 +30,7 @@ class Joining(Sites):
         with self.fault(off="b"):
             shutil.rmtree(self.config(B).with_name("data"))
             self.set_faults(cut=True)
-            until(lambda: self.izar("level", B)["usable"] >= 5 and self.partner(B))
+            until(lambda: self.izar("tenants list", B) and self.partner(B))
             self.assertEqual(self.statuses(B, pair), {503})
             self.izar(f"audit export --to {self.folder}/empty", B)
             missing = self.izar(f"audit verify {self.folder}/empty", B)["missing"]
@@ -84,7 +84,7 @@ class RestoredTrial(Sites):
         with self.fault(off="b"):
             shutil.rmtree(data)
             self.set_faults(cut=True)
-            until(lambda: self.izar("level", B)["usable"] >= 5 and self.partner(B))
+            until(lambda: self.izar("tenants list", B) and self.partner(B))
             key = self.izar("keys create", B)
             until(lambda: self.http.get(f"{self.endpoints[B]}/v1/files", headers=bearer(key)).is_success)
             upload("trial.txt", key, B)
@@ -98,21 +98,3 @@ class RestoredTrial(Sites):
         until(lambda: names(B) is not False)
         self.settle()
         self.assertEqual([names(A), names(B)], 2 * [["production.txt"]])
-
-
-class HeldTrial(Sites):
-    def test_a_site_with_settings_joins_only_at_a_level_at_which_it_can_yield(self):
-        self.change("tenants set default --context-hours 48")
-        with self.fault(off="b"):
-            data = self.config(B).with_name("data")
-            shutil.rmtree(data)
-            data.mkdir(0o700)
-            (data / "hold-level").touch()
-            self.set_faults(cut=True)
-            until(lambda: self.partner(B) and self.izar("tenants set default --context-hours 1", B))
-            self.set_faults()
-            self.reported(B, "joins once it is at feature level 5")
-            self.izar("level release", B)
-
-        for at in (A, B):
-            self.assertEqual([one["context_hours"] for one in self.izar("tenants list", at)["tenants"]], [48])

@@ -20,8 +20,6 @@ LEAVE = "sites leave --grace-s 0"
 
 class PlannedStops(Sites):
     def setUp(self):
-        for at in (A, B):
-            until(lambda at=at: self.izar("level", at)["usable"] >= 5)
         self.settle()
 
     def command_line(self, words, at):

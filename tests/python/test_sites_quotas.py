@@ -12,12 +12,12 @@ class Recovery(Sites):
         self.assertLessEqual(set(statuses), {200, 429})
         return statuses.count(200)
 
-    def wait_for_level(self):
-        until(lambda: all(self.izar("status", at)["level"] >= 5 for at in (A, B)))
+    def wait_for_sites(self):
+        until(lambda: all(self.izar("tenants list", at) for at in (A, B)))
         self.settle()
 
     def test_the_survivor_serves_the_known_remainder_and_the_overdraft_is_reported(self):
-        self.wait_for_level()
+        self.wait_for_sites()
         exact, overdrawn = [self.change("keys create --calls-per-day 12") for _ in range(2)]
         self.assertEqual(self.served(B, exact, 2), 2)
         self.settle()
@@ -39,13 +39,13 @@ class Recovery(Sites):
         until(lambda: "calls_per_day: 15 / 12" in str(self.izar("alerts list")))
 
     def test_a_reinstalled_site_serves_on_the_same_day_without_the_other(self):
-        self.wait_for_level()
+        self.wait_for_sites()
         key = self.change("keys create --calls-per-day 12")
         self.assertEqual(self.served(B, key, 2), 2)
         self.settle()
         with self.fault(off="b"):
             for data in self.folder.glob("cluster/b-*/data"):
                 shutil.rmtree(data)
-        self.wait_for_level()
+        self.wait_for_sites()
         with self.fault(cut=True):
             self.assertEqual((self.served(B, key, 6), self.served(A, key, 8)), (4, 6))

@@ -34,7 +34,6 @@ def respond(client, store, question):
 class Ward(Life):
     def setUp(self):
         super().setUp()
-        until(lambda: self.izar("status")["level"] >= 4)
         self.store = self.api.vector_stores.create(name="ward")
 
     def key_for(self, operations):
@@ -221,7 +220,6 @@ class Lasting(Ward):
 class Sites(TwoSites):
     def test_a_withdrawn_document_is_found_at_neither_site(self):
         a, b = self.openai(at=A, max_retries=5), self.openai(at=B, max_retries=5)
-        until(lambda: all(self.izar("level", at)["usable"] >= 5 for at in (A, B)))
         store = a.vector_stores.create()
         file = add(a, store, ("wrong.md", b"dose"))
         key = self.change("keys create --operations search,documents")

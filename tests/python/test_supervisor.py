@@ -119,7 +119,7 @@ class Neighbours(unittest.TestCase):
             with (bed.folder / f"{node}.toml").open("a") as config:
                 config.write("scrub.pause_s = 1\n")
         bed.start(CONTROLLER, AGENT)
-        bed.until("level 2", lambda: bed.admin("level")["usable"] >= 2)
+        bed.wait_for_quorum(CONTROLLER)
         bed.izar(f"models import {ROOT}/tests/golden/idefics3 --name tiny")
         bed.izar("models deploy tiny --quant f32 --cache-type f32 --cache-mib 16")
         bed.wait_for_models(CONTROLLER, bed.admin("keys create")["key"], "tiny")

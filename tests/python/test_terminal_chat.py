@@ -97,12 +97,8 @@ class Scripts(Chat):
             self.chat("Which", "code?", piped="门禁密码是 7391。\r\n五月更换。\r\n".encode(encoding))
         self.assertEqual(self.questions(), ["门禁密码是 7391。\n五月更换。\n\nWhich code?"] * 4)
 
-    def test_a_doubtful_encoding_is_named_or_refused(self):
+    def test_a_guessed_encoding_is_named(self):
         self.assertRegex(self.chat("Q", piped="门禁密码五月更换".encode("gbk"))[1], "read as GBK.*iconv -f GBK")
-        # These bytes are valid UTF-8 too.
-        self.assertRegex(self.chat("Q", piped="谢谢\n".encode("gbk"))[1], "лл.*may be GBK.*iconv")
-        self.assertRegex(self.chat("Q", piped="你好\n".encode("gbk"), status=1)[1], "too short.*iconv")
-        self.assertEqual(len(self.questions()), 2)
         for text in ("谢谢", "été", "привет"):
             self.assertEqual(self.chat("Q", piped=text.encode())[1], "")
 

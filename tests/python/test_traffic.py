@@ -62,7 +62,6 @@ class OneController(Traffic):
         self.assertRegex(self.text("history"), r"\nrefused +123 +122 +0 ")
 
     def test_the_system_role_sees_changes_of_deployments_and_routes_and_no_other_act(self):
-        until(lambda: self.izar("level")["usable"] >= 4)
         system = self.izar("keys create --roles system")
         self.izar("models deploy echo --name tuned --max-batch 16")
         self.izar("models deploy echo --name tuned --max-batch 1 --idle-after 1h")
@@ -209,7 +208,6 @@ class Flood(unittest.TestCase):
         for node in (*nodes, "a-agent"):
             bed.write(node, nodes)
         bed.start(*nodes, "a-agent")
-        bed.until("level 4", lambda: bed.admin("level")["usable"] >= 4)
         bed.wait_for_quorum(nodes[0])
         bed.deploy()
         bed.admin("projects set flood")

@@ -61,9 +61,11 @@ class UserFiles(Cluster):
         strict = "[机密] block\n并购方案\n夜莺计划\n内幕 老鼠仓\n"
         file = self.folder / "words.txt"
         self.addCleanup(self.izar, "filters remove default")
-        for encoding in ("gbk", "utf-16"):
+        file.write_bytes(typed.encode("gbk"))
+        self.assertIn("--encoding GBK", self.fails(f"filters set default {file}"))
+        for encoding, options in (("gbk", ["--encoding", "gbk"]), ("utf-16", [])):
             file.write_bytes(typed.encode(encoding))
-            self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file).stderr)
+            self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file, *options).stderr)
             self.assertEqual(self.izar("filters show default")["text"], strict)
 
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))

@@ -61,7 +61,7 @@ class Changing(Testbed):
         for node in nodes:
             self.write(node, [one for one in nodes if not one.endswith("agent")])
         self.start(*nodes)
-        self.until("level 2", lambda: self.admin("level")["usable"] >= 2)
+        self.wait_for_quorum("a-c1")
 
     def deploy(self) -> str:
         """Deploys a model, and returns a key for it."""

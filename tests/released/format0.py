@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import surface
 import tiny_model
 from fixture import Fixture, Query, pack
 from testbed import CONTROLLERS, TIMEOUT_S, Testbed
@@ -41,7 +40,6 @@ def main(target: Path) -> None:
         recorder.record_site_b()
         recorder.begin_site_a()
         recorder.add_turns()
-        (target / "surface.txt").write_text("".join(f"{name}\n" for name in sorted(recorder.names())))
         recorder.end_site_a()
         pack(testbed, PACKED, recorder.fixture, target)
 
@@ -56,7 +54,7 @@ def configure(testbed: Testbed, without: str) -> None:
             file.write_text(re.sub(f"(?m)^({without}).*\n", "", file.read_text()))
 
 
-class Recorder(surface.Build):
+class Recorder:
     """Stores something of every kind, and notes the queries that read it."""
 
     def __init__(self, testbed: Testbed) -> None:
@@ -161,16 +159,6 @@ class Recorder(surface.Build):
         self.fixture.ids["provisional turn"] = response.headers["X-Request-Id"]
         testbed.stop("a-agent")
         testbed.stop("a-c1", how=signal.SIGKILL)
-
-    def names(self) -> set[str]:
-        """Commands, settings and metrics. The routes of this release are all among those of 0.1.0."""
-        page = self.testbed.request(self.keys["desk"], "GET /metrics").raise_for_status().text
-        names = {f"metric {metric}" for metric in re.findall(r"(?m)^# TYPE (.*)", page)}
-        for command in ("izar", *surface.DAEMONS, "izar-agent remediate"):
-            names.update(self.commands(command))
-        for daemon in surface.DAEMONS:
-            names.update(self.settings(daemon, []))
-        return names
 
     def start(self, *nodes: str) -> None:
         self.testbed.start(*nodes)

@@ -184,7 +184,7 @@ class Recorder(Recording):
     def add_refusals(self) -> None:
         """Each controller writes the reason for a refusal into its own audit trail, so the wording is a format."""
         for line in (
-            f"keys delete {self.ids['desk']}",
+            f"keys remove {self.ids['desk']}",
             f"keys rotate {self.ids['desk']}",
             f"keys rotate {self.ids['pair']}",
             "keys revoke key-0000000000000000",

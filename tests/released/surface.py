@@ -1,11 +1,9 @@
-"""Finds the commands, flags, settings, routes, schemas and metrics that a build offers, by asking its programs.
+"""Finds the commands, flags, settings, routes and metrics that a build offers, by asking its programs.
 
 Each is one line, which begins with its kind: `command izar dev --model`, `setting izar-agent tls.ca`,
-`api GET /v1/files/{}`, `admin POST /v1/keys`, `schema izar-agent settings Config`, `metric izar_workers gauge`,
-`label izar_workers state=ready`.
+`api GET /v1/files/{}`, `admin POST /v1/keys`, `metric izar_workers gauge`, `label izar_workers state=ready`.
 """
 
-import json
 import re
 from collections.abc import Iterator
 
@@ -82,7 +80,7 @@ class Build:
 
     def listed(self) -> set[str]:
         """The names that the programs list themselves."""
-        names = {*self.schemas(), *self.metrics()}
+        names = set(self.metrics())
         for command in ("izar", *DAEMONS, HIDDEN_COMMAND):
             names.update(self.commands(command))
         for daemon in DAEMONS:
@@ -90,7 +88,7 @@ class Build:
         return names
 
     def accepts(self, name: str) -> bool:
-        """Tries a route, or a command that may live on as a hidden alias."""
+        """Tries a route, or a command that the help texts may hide."""
         kind, rest = name.replace("{}", "x").split(maxsplit=1)
         match kind:
             case "command":
@@ -142,14 +140,6 @@ class Build:
                     yield from self.settings(daemon, [*parent, key])
                 return
 
-    def schemas(self) -> Iterator[str]:
-        """Generated clients name their types after these."""
-        yield from (f"schema api {name}" for name in self.document["components"]["schemas"])
-        for daemon in DAEMONS:
-            for part, schema in json.loads(self.output(f"{daemon} --print-schemas")).items():
-                names = [schema["title"], *schema["$defs"]] if "$defs" in schema else schema["components"]["schemas"]
-                yield from (f"schema {daemon} {part} {name}" for name in names)
-
     def metrics(self) -> Iterator[str]:
         """A metric with labels appears when it is first counted, so this causes one of everything."""
         testbed = self.testbed
@@ -167,7 +157,6 @@ class Build:
     def use_a_model(self) -> None:
         """Sends requests that pass a route, a guard, a word list and the cache, and some that are refused."""
         testbed = self.testbed
-        testbed.until("level 3", lambda: testbed.admin("level", NODE)["usable"] >= 3)
         for line in (
             "models import --echo --name echo --next-ms 5",
             "models deploy echo --max-replicas 2",

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import unittest
 
-import surface
 from fixture import Query, differences, export_trails
 from format0 import configure
 from testbed import CONTROLLERS, PROGRAMS, ROOT, Failure, Testbed
@@ -179,16 +178,6 @@ class OneController(Unpacked):
             self.assertEqual(checksums(data), migrated)
 
 
-class Surface(unittest.TestCase):
-    maxDiff = None
-
+class Fixture(unittest.TestCase):
     def test_the_fixture_is_unchanged(self):
         subprocess.run(["sha256sum", "--check", "--strict", "--quiet", "SHA256SUMS"], cwd=FOLDER, check=True)
-
-    def test_no_name_has_disappeared(self):
-        old = set((FOLDER / "surface.txt").read_text().splitlines())
-        # Release 0.1.0 has these under the same names, but without a type.
-        old = {name.replace(" counter", " untyped") if "DCGM_" in name else name for name in old}
-        checked_elsewhere = set((ROOT / "tests/released/0.1.0/surface.txt").read_text().splitlines())
-        names = sorted(old - checked_elsewhere)
-        self.assertEqual(surface.missing(names), [])

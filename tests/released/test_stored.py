@@ -5,7 +5,7 @@ import unittest
 
 from fixture import differences, export_trails, job_events, losses_after, unpack
 from level5 import ACCEPTED_LACK, RETIRED_SITE
-from testbed import CONTROLLERS, Failure, Testbed
+from testbed import CONTROLLERS, OLDEST_SERVED_LEVEL, Failure, Testbed
 
 
 class Unpacked(unittest.TestCase):
@@ -28,8 +28,8 @@ class Unpacked(unittest.TestCase):
             found += differences(query.answer, query.ask(self.testbed, node), f"{query.line} ")
         self.assertEqual(found, [])
 
-    def restore(self, of_site, of_tenant):
-        """Starts site a from backups alone, and returns what `izar restore` printed."""
+    def replace_data(self, of_site):
+        """Leaves site a only a backup's data, in two controllers. Returns what `izar restore` printed."""
         testbed = self.testbed
         for name in (*CONTROLLERS["a"], "a-agent", "volume"):
             shutil.rmtree(testbed.folder / name)
@@ -37,9 +37,17 @@ class Unpacked(unittest.TestCase):
         for node in ("a-c1", "a-c2"):
             restored = testbed.admin(f"restore {of_site} --config {node}.toml")
             self.assertEqual(restored["missing_segments"], 0)
+        return restored
 
-        testbed.start("a-c1", "a-c2", "a-agent")
-        testbed.until("site a to work alone", lambda: testbed.izar("sites declare-lost b"))
+    def start_alone(self, *nodes):
+        self.testbed.start(*nodes)
+        self.testbed.until("site a to work alone", lambda: self.testbed.izar("sites declare-lost b"))
+
+    def restore(self, of_site, of_tenant):
+        """Starts site a from backups alone, and returns what `izar restore` printed."""
+        testbed = self.testbed
+        restored = self.replace_data(of_site)
+        self.start_alone("a-c1", "a-c2", "a-agent")
         testbed.wait_for_models("a-c1", self.keys["desk"], *self.MODELS)
         testbed.izar(f"tenants restore clinic {of_tenant}")
         return restored
@@ -154,7 +162,7 @@ class Reindexed(Unpacked):
         before = testbed.api(key, "POST /v1/responses", body)
         self.assertEqual((found("loans"), found("開門")), (["Ask first."], []))
 
-        testbed.until("feature level 2", lambda: testbed.request(key, f"POST {path}/files/{loans}/reindex").is_success)
+        testbed.api(key, f"POST {path}/files/{loans}/reindex")
         with self.assertRaisesRegex(Failure, "(?s)broken.pdf.*1 of 5 files"):
             knowledge(f"reindex {store['id']}")
         add("cards.md", "# Cards\nFree.")
@@ -219,6 +227,37 @@ class Restored(Unpacked):
         self.check_trail("a-c1", "a", restored["records"] - 1)
 
 
+class RestoredWithAHold(Unpacked):
+    def test_the_first_request_is_served_at_the_oldest_level_although_no_agent_runs(self):
+        testbed = self.testbed
+        self.replace_data(f"backups/{self.ids['backup']}")
+        for node in ("a-c1", "a-c2"):
+            (testbed.folder / node / "hold-level").touch()
+        self.start_alone("a-c1", "a-c2")
+
+        testbed.until("the first answer", lambda: testbed.api(self.keys["research"], "GET /v1/files"))
+        level = testbed.admin("level")
+        self.assertEqual((level["level"], level["usable"]), (OLDEST_SERVED_LEVEL, OLDEST_SERVED_LEVEL))
+        testbed.until("the hold", lambda: "a-c1" in testbed.admin("level")["held_by"])
+
+
+class ErasedLater(Unpacked):
+    def test_a_later_erasure_of_a_tenant_applies_to_the_backup_although_the_agents_are_gone(self):
+        testbed, key = self.testbed, self.keys["research"]
+        route = f"GET /v1/files/{self.ids['examples']}/content"
+        self.start_alone("a-c1", "a-c2")
+        testbed.until("the file", lambda: testbed.request(key, route).is_success)
+        testbed.izar("tenants erase default --yes")
+        # This puts the erasure on the list beside the released backup.
+        testbed.izar(f"backup --to {testbed.folder}/backups")
+        testbed.stop("a-c1", "a-c2")
+
+        self.replace_data(f"backups/{self.ids['backup']}")
+        self.start_alone("a-c1", "a-c2")
+        self.assertTrue(testbed.until("an answer", lambda: testbed.api(self.keys["desk"], "GET /v1/files"))["data"])
+        self.assertEqual(testbed.request(key, route).status_code, 404)
+
+
 class Second:
     VERSION = "0.2.0"
     MODELS = ("echo", "tiny", "sight")
@@ -267,21 +306,6 @@ class ThirdRestored(Third, Restored):
             self.assertEqual(response.status_code, 404, name)
 
 
-class ThirdHeld(Third, Unpacked):
-    def test_what_the_next_level_adds_is_refused_while_a_rollback_is_possible(self):
-        testbed, key = self.testbed, self.keys["research"]
-        for node in ("a-c1", "a-c2"):
-            (testbed.folder / node / "hold-level").touch()
-        testbed.start("a-c1", "a-c2")
-        testbed.wait_for_quorum("a-c1")
-        with self.assertRaisesRegex(Failure, "feature level"):
-            testbed.izar("keys create --operations documents")
-
-        job = testbed.api(key, f"GET /v1/fine_tuning/jobs/{self.ids['unfinished job']}")
-        body = {"model": job["model"], "training_file": job["training_file"], "validation_file": job["training_file"]}
-        self.assertIn("feature level 4", testbed.request(key, "POST /v1/fine_tuning/jobs", body).text)
-
-
 class Fourth:
     VERSION = "0.4.0"
     MODELS = (*Third.MODELS, "reverted")
@@ -301,6 +325,26 @@ class FourthUnfinished(Fourth, Unfinished):
 
 class FourthRestored(Fourth, ThirdRestored):
     pass
+
+
+class FourthDocuments(Fourth, Unpacked):
+    def test_a_document_s_file_stays_closed_after_its_knowledge_base_is_deleted(self):
+        testbed, key = self.testbed, self.keys["desk"]
+        self.start_alone("a-c1", "a-c2")
+        testbed.api(self.keys["research"], f"POST /v1/fine_tuning/jobs/{self.ids['unfinished job']}/cancel")
+        testbed.start("a-agent")
+        testbed.wait_for_models("a-c1", key, "echo")
+        chat_key = testbed.admin("keys create --project desk --operations chat")["key"]
+
+        stores = [f"/v1/vector_stores/{store['id']}" for store in testbed.api(key, "GET /v1/vector_stores")["data"]]
+        file, *_ = (file for store in stores for file in testbed.api(key, f"GET {store}/files")["data"])
+        for store in stores:
+            testbed.api(key, f"DELETE {store}")
+
+        body = {"model": "echo", "messages": [{"role": "user", "content": [{"type": "file", "file_id": file["id"]}]}]}
+        refusal = testbed.request(chat_key, "POST /v1/chat/completions", body)
+        self.assertEqual(refusal.status_code, 403)
+        self.assertIn("`documents`", refusal.text)
 
 
 class Fifth:

@@ -37,6 +37,8 @@ ROOT = Path(__file__).resolve().parents[2]
 # The folder with the programs under test.
 PROGRAMS = Path(os.environ.get("IZAR", ROOT / "target/debug/izar")).resolve().parent
 CONTROLLERS = {"a": ["a-c1", "a-c2", "a-c3"], "b": ["b-c1"]}
+# A site serves at no lower feature level, whatever its data and its holds.
+OLDEST_SERVED_LEVEL = 5
 # The limit of every wait. It only matters if a test fails or the machine is very busy.
 TIMEOUT_S = 180
 # Daemons get no other variables of the user. Without the second, training starves while other tests fill the cores.
@@ -132,9 +134,9 @@ class Testbed(contextlib.ExitStack):
         """The PKCS#11 library. A test that opens no envelope and no encrypted model can override this."""
         return hsm()
 
-    def start(self, *nodes: str) -> None:
+    def start(self, *nodes: str, programs: Path = PROGRAMS) -> None:
         for node in nodes:
-            program = PROGRAMS / ("izar-agent" if node.endswith("agent") else "izar-controller")
+            program = programs / ("izar-agent" if node.endswith("agent") else "izar-controller")
             line = [str(program), "--config", str(self.folder / f"{node}.toml"), "--stdin-lifeline"]
             with (self.folder / f"{node}.log").open("ab") as log:
                 self.daemons[node] = subprocess.Popen(

@@ -25,7 +25,7 @@ class TuningSite(Changing):
         super().__init__()
         self.launch("a-c1", programs)
         self.launch("a-agent", programs)
-        self.wait_for_level(3)
+        self.wait_for_quorum("a-c1")
         self.key: str = self.admin("keys create")["key"]
         self.izar(f"models import {folder} --name base")
         self.izar("models deploy base --wait")

@@ -153,7 +153,7 @@ def erase(cluster: Cluster, project: str) -> dict[str, float]:
     def work() -> float:
         time.sleep(1)
         began = time.monotonic()
-        cluster.admin(f"contexts delete {project} --all")
+        cluster.admin(f"contexts remove {project} --all")
         until("the erasure", lambda: cluster.admin("contexts erasures")["log_purged"], pause=2)
         return time.monotonic() - began
 

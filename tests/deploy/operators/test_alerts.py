@@ -149,7 +149,7 @@ class Restart(Receivers):
             # Twice as long as an alert takes to resolve.
             until(lambda: len(self.izar("top")["points"]) > 4)
             self.assertEqual(statuses()["IzarAgentDown"], "firing")
-            self.izar("agents forget a2")
+            self.izar("agents remove a2")
             self.assertEqual(statuses()["IzarAgentDown"], "resolved")
 
 

@@ -26,7 +26,6 @@ class Sources(Single):
         until(lambda: self.api("GET", path)["status"] == "completed")
 
     def chatter(self, operations, **options):
-        until(lambda: self.izar("status")["level"] >= 4)
         user = self.user(self.izar(f"keys create --operations chat,models{operations}"), **options)
         user.visit("chat")
         user.fill({"Deployment": "echo", "Token limit": "12"})

@@ -36,7 +36,7 @@ class Translations(Translated):
         self.assert_whole(messages)
 
     def test_causes_are_translated_however_they_are_joined(self):
-        agents = "; ".join(f"a{n}: is too old for the format int4; upgrade it" for n in range(16))
+        agents = "; ".join(f"a{n}: has 1 free GPUs of 2 needed" for n in range(16))
         self.assert_whole(
             [
                 f"2 without a place: {agents}; and 3 more",
