@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from mkdocs.config.defaults import MkDocsConfig
-from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
 
@@ -16,20 +15,8 @@ CHINESE = "zh-CN/"
 # The pages outside docs, and their names in the site.
 OUTSIDE = {"README": "about", "CHANGELOG": "changelog", "CONTRIBUTING": "contributing", "SECURITY": "security"}
 OTHER_FILES = {"LICENSE": "license.txt", "controller/console/icon.svg": "icon.svg"}
-# This folder, sample documents that would become pages, and pages that only point into the Chinese folder.
-LEFT_OUT = re.compile(r"^docs/site/|^docs/examples/.*\.md$|\.zh-CN\.md$")
-# The old name of each page that became part of another, and its place now.
-MOVED = dict(re.findall(r"(?m)^([^#\s]+) (\S+)$", (ROOT / "docs/site/moved.txt").read_text(encoding="utf-8")))
-# The controller allows no inline script, which mkdocs-redirects would write.
-REDIRECT = """<!doctype html>
-<html lang="{language}">
-<meta charset="utf-8">
-<meta name="robots" content="noindex">
-<meta http-equiv="refresh" content="0; url={url}">
-<title>Izar</title>
-<a href="{url}">{url}</a>
-</html>
-"""
+# This folder, and sample documents that would become pages.
+LEFT_OUT = re.compile(r"^docs/site/|^docs/examples/.*\.md$")
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -86,23 +73,6 @@ def on_page_context(context: dict[str, Any], page: Page, **_: Any) -> None:
     context["parts"] = navigation(context["pages"], prefix)
 
 
-def on_post_build(config: MkDocsConfig) -> None:
-    """Redirects the old addresses, and fails if one that was released leads nowhere."""
-    site = Path(config.site_dir)
-    for prefix in ("", CHINESE):
-        for old, new in MOVED.items():
-            page, _, anchor = new.replace(".md", ".html").partition("#")
-            if f'id="{anchor}"' not in (site / prefix / page).read_text(encoding="utf-8"):
-                raise PluginError(f"moved.txt: {prefix}{new} does not exist")
-            url = "../" * old.count("/") + f"{page}#{anchor}"
-            redirect = REDIRECT.format(language=prefix.rstrip("/") or "en", url=url)
-            (site / prefix / old).with_suffix(".html").write_text(redirect, encoding="utf-8")
-
-    released = re.findall(r"(?m)^[^#\s]+$", (ROOT / "docs/site/released.txt").read_text(encoding="utf-8"))
-    if lost := [address for address in released if not (site / address).is_file()]:
-        raise PluginError(f"these released addresses lead nowhere; add them to moved.txt: {lost}")
-
-
 def addresses() -> dict[str, str]:
     """Each file's path in the repository, and its path in the site."""
     found = dict(OTHER_FILES)
@@ -111,8 +81,7 @@ def addresses() -> dict[str, str]:
         if (ROOT / f"{stem}.zh-CN.md").exists():
             found[f"{stem}.zh-CN.md"] = f"{CHINESE}{name}.html"
     for source in sorted(os.environ["SOURCES"].splitlines()):
-        is_pointer = source.removeprefix("docs/").removeprefix(CHINESE) in MOVED
-        if source.startswith("docs/") and not LEFT_OUT.search(source) and not is_pointer:
+        if source.startswith("docs/") and not LEFT_OUT.search(source):
             found[source] = source.removeprefix("docs/").replace("README", "index").replace(".md", ".html")
     return found
 

@@ -16,8 +16,6 @@ import settings
 from reference import PROGRAMS, REFRESH, ROOT
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
-MOVED = dict(re.findall(r"(?m)^([^#\s]+) (\S+)$", (ROOT / "docs/site/moved.txt").read_text()))
-POINTERS = {ROOT / folder / name for folder in ("docs", "docs/zh-CN") for name in MOVED}
 FOR_CONTRIBUTORS = {"architecture", "kernel-counts", "numerics", "scheduling", "simulation", "testing"}
 
 
@@ -70,7 +68,6 @@ class Pages(unittest.TestCase):
                 target = page.parent / (path or page.name)
                 with self.subTest(page=str(page.relative_to(ROOT)), link=link):
                     self.assertTrue(target.exists())
-                    self.assertNotIn(target.resolve(), POINTERS)
                     if anchor:
                         self.assertIn(anchor, anchors(target))
 
@@ -81,7 +78,7 @@ class Pages(unittest.TestCase):
             self.assertEqual({anchor for anchor in found if found.count(anchor) > 1}, set(), page)
 
     def test_every_page_for_users_is_in_both_languages_and_in_the_index(self):
-        names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md") if page not in POINTERS} - {"README"}
+        names = {page.name.split(".")[0] for page in ROOT.glob("docs/*.md")} - {"README"}
         written = [page for page in ROOT.glob("docs/reference/*.md") if REFRESH not in page.read_text()]
         names |= {f"reference/{page.name.split('.')[0]}" for page in written}
         for index in ("docs/README.md", "docs/zh-CN/README.md"):
@@ -91,27 +88,32 @@ class Pages(unittest.TestCase):
 
     def test_chinese_pages_are_in_their_folder_and_linked_with_the_english_ones(self):
         docs = ROOT / "docs"
-        # The console names this one, which only points into the folder.
-        self.assertEqual(list(docs.rglob("*.zh-CN.md")), [docs / "alerts.zh-CN.md"])
-        for chinese in set(docs.glob("zh-CN/**/*.md")) - POINTERS:
+        self.assertEqual(list(docs.rglob("*.zh-CN.md")), [])
+        for chinese in docs.glob("zh-CN/**/*.md"):
             name = chinese.relative_to(docs / "zh-CN")
             up = "../" * (len(name.parts) - 1)
             self.assertIn(f"[English](../{up}{name})", chinese.read_text().splitlines()[:3])
             self.assertIn(f"[中文]({up}zh-CN/{name})", (docs / name).read_text().splitlines()[:3])
 
-    def test_the_pages_that_released_versions_name_still_exist(self):
-        names = """
-            administrators alerts alerts.zh-CN backup bare-metal clocks containers damage documents engines filter
-            configuration gpu-setup gpus guards hosted kubernetes limits master-key migration model-formats models
-            object-store operating requests signed-api sites systemd upgrading zh-CN/alerts zh-CN/guards zh-CN/hosted
-            zh-CN/model-formats
-        """
-        self.assertEqual([name for name in names.split() if not (ROOT / f"docs/{name}.md").exists()], [])
+    def test_the_pages_that_the_programs_name_exist(self):
+        folders = ["agent", "ansible", "cli", "clients", "common", "containers", "controller", "systemd"]
+        # Other projects' pages follow a slash, except for this one of ggml.
+        line = ["git", "grep", "-hoIE", r"(^|[^/])docs/[A-Za-z/-]+\.md(#[a-z-]+)?", "--", *folders]
+        named = set(re.findall(r"docs/.*", subprocess.check_output(line, cwd=ROOT, text=True))) - {"docs/gguf.md"}
+        self.assertIn("docs/migration.md", named)
+        for link in named:
+            path, _, anchor = link.partition("#")
+            with self.subTest(link):
+                self.assertTrue((ROOT / path).exists())
+                if anchor:
+                    self.assertIn(anchor, anchors(ROOT / path))
 
-    def test_a_pointer_is_one_line_that_leads_where_the_site_does(self):
-        for page in filter(Path.exists, POINTERS):
-            (line,) = page.read_text().splitlines()
-            self.assertIn(f"]({MOVED[page.name]})", line)
+    def test_only_the_steps_of_an_upgrade_name_releases_that_no_longer_serve(self):
+        allowed = {"migration", "CHANGELOG", "CONTRIBUTING", *FOR_CONTRIBUTORS}
+        # Other projects' versions follow their names, which are code.
+        old = r"(?<![\d.])(?<!` )0\.[1-4]\.0\b|(?:[Ff]eature level|级别) [1-4]\b"
+        for page in (page for page in PAGES if page.name.split(".")[0] not in allowed):
+            self.assertEqual(re.findall(old, page.read_text()), [], page)
 
 
 def without_code(page):

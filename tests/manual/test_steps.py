@@ -40,8 +40,7 @@ class Commands(unittest.TestCase):
 
     def test_every_subcommand_and_flag_exists(self):
         known = dict(re.findall(r"(?ms)^#+ (izar[^\n]*)\n(.*?)(?=^#|\Z)", REFERENCE.read_text()))
-        # That page lists old names, which `--help` hides.
-        for page in (page for page in PAGES if page.name != "migration.md"):
+        for page in PAGES:
             text = page.read_text()
             text = "\n".join([*re.findall(r"`([^`\n]+)`", text), *(step.code for step in steps(text))])
             for line in re.findall(r"(?m)^izar ([^|\n(]+)", text.replace("\\\n", "")):

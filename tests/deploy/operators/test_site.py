@@ -91,17 +91,10 @@ class WithManual(Single):
             url = page.locator("header a.manual").get_attribute("href")
             text = self.http.get(url).text
             self.assertIn('<html lang="zh-CN">', text, address)
-            self.assertNotIn('http-equiv="refresh"', text, address)
             if anchor := unquote(url.partition("#")[2]):
                 self.assertIn(f'id="{anchor}"', text, address)
         self.visit(page, "guards")
         expect(page.locator("main a.manual")).to_have_attribute("href", re.compile("/manual/zh-CN/filter.html#guards$"))
-
-    def test_an_old_address_leads_to_its_section(self):
-        page = self.open()
-        for folder in ("", "zh-CN/"):
-            page.goto(f"{self.endpoints[0]}/manual/{folder}reference/api.html")
-            expect(page).to_have_url(re.compile(f"/manual/{folder}requests.html#behaviour$"))
 
     def test_every_alert_has_its_row_in_the_runbook(self):
         rules = {rule["name"] for rule in self.admin("GET", "alerts/rules").json()}
