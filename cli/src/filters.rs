@@ -1,14 +1,15 @@
 //! `izar filters`: the word lists of projects.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use izar_admin_types::filters::{
     CategoryHitCount, ProjectWordList, WordListSummaries, WordListSummary, WordListTestResult,
 };
 use izar_client::admin::percent_encode;
+use izar_documents::encoding::Encoding;
 use izar_documents::word_list;
 use izar_state::filter::{FilterDirection, WordList};
 use serde_json::{Value, json};
@@ -23,8 +24,8 @@ pub enum WordFiltersCommand {
     Set {
         /// Name of the project
         project: String,
-        /// File with the word list
-        file: PathBuf,
+        #[command(flatten)]
+        list: WordListFileArgs,
     },
     /// List the projects that have a word list
     List,
@@ -40,18 +41,27 @@ pub enum WordFiltersCommand {
     },
     /// Check a word list and show what it does to a text; needs no cluster
     Test {
-        /// File with the word list
-        file: PathBuf,
+        #[command(flatten)]
+        list: WordListFileArgs,
         /// Text to filter; without it, only the list is checked
         text: Option<String>,
     },
 }
 
+#[derive(Debug, Args)]
+pub struct WordListFileArgs {
+    /// File with the word list
+    file: PathBuf,
+    /// Encoding of the word list, such as GBK or Big5; needed unless it is UTF-8 or has a byte order mark
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
+}
+
 pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = |project: &str| format!("/v1/filters/{}", percent_encode(project));
     match command {
-        WordFiltersCommand::Set { project, file } => {
-            let body = json!({ "text": read_word_list(&file)?.0 });
+        WordFiltersCommand::Set { project, list } => {
+            let body = json!({ "text": read_word_list(&list)?.0 });
             let previous_lists = ResourceKind::WORD_LIST.list(&globals.admin()).await;
             let summary: WordListSummary = globals.admin().put(&path(&project), &body).await?;
             masking_gaps::warn(&globals.admin(), &project).await;
@@ -81,18 +91,18 @@ pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::R
                 format!("removed the word list of {project}\n")
             })
         }
-        WordFiltersCommand::Test { file, text } => {
-            test_word_list(read_word_list(&file)?.1, text, globals)
+        WordFiltersCommand::Test { list, text } => {
+            test_word_list(read_word_list(&list)?.1, text, globals)
         }
     }
 }
 
 /// Reads and checks a word list, and warns of lines whose meaning had to be guessed. Returns its normalized text and
 /// the parsed list.
-pub fn read_word_list(file: &Path) -> anyhow::Result<(String, Arc<WordList>)> {
-    let name = file.display();
-    let bytes = std::fs::read(file).with_context(|| format!("read {name}"))?;
-    let text = word_list::decode(&bytes).with_context(|| format!("read {name}"))?;
+pub fn read_word_list(args: &WordListFileArgs) -> anyhow::Result<(String, Arc<WordList>)> {
+    let name = args.file.display();
+    let bytes = std::fs::read(&args.file).with_context(|| format!("read {name}"))?;
+    let text = word_list::decode(&bytes, args.encoding).with_context(|| format!("read {name}"))?;
     WordList::check_size(&text).with_context(|| format!("read {name}"))?;
     let normalized = word_list::normalize(&text);
     let list = WordList::parse_with_line_numbers(&normalized.text, &normalized.source_lines)
@@ -101,6 +111,11 @@ pub fn read_word_list(file: &Path) -> anyhow::Result<(String, Arc<WordList>)> {
         eprintln!("izar: warning: {name}, {warning}");
     }
     Ok((normalized.text, list.into()))
+}
+
+fn parse_encoding(label: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(label.as_bytes())
+        .ok_or("expected a name such as GBK, Big5, UTF-16LE or windows-1252")
 }
 
 fn test_word_list(

@@ -20,8 +20,8 @@ const FILTER_BENCH_ROUND_CPU_SECONDS: f64 = 0.05;
 
 #[derive(Debug, Args)]
 pub struct WordFilterBenchArgs {
-    /// The word list
-    list: PathBuf,
+    #[command(flatten)]
+    list: filters::WordListFileArgs,
     /// A file with the text; it is checked as an answer
     text: PathBuf,
 }

@@ -13,16 +13,6 @@ const MAX_PIPED_BYTES: usize = 4 << 20;
 /// After this time without input, the user is told why nothing happens.
 const SILENT_INPUT_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Text has fewer control characters than one in this many.
-const MIN_CHARS_PER_CONTROL: usize = 4;
-
-/// An encoding is guessed only from this many bytes beyond ASCII (four Chinese characters), or from a whole sentence.
-const MIN_GUESS_NON_ASCII_BYTES: usize = 8;
-const MIN_GUESS_TOTAL_BYTES: usize = 32;
-
-/// Longer text in GBK is practically never valid UTF-8.
-const MAX_AMBIGUOUS_BYTES: usize = 24;
-
 const UTF8_MARK: &str = "\u{feff}";
 
 const READ_CONTEXT: &str = "read standard input";
@@ -102,58 +92,15 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
         "standard input is too large: the limit for one question is {} MiB; send a part of it, or use izar knowledge",
         MAX_PIPED_BYTES >> 20
     );
-    let (text, guess) = decode_text(bytes).context("standard input cannot be sent as text")?;
-    let non_ascii_bytes = bytes.iter().filter(|byte| !byte.is_ascii()).count();
-    if let Some(name) = guess {
-        let advice = format!("convert it first, as with `iconv -f {name} -t UTF-8`");
-        ensure!(
-            non_ascii_bytes >= MIN_GUESS_NON_ASCII_BYTES || bytes.len() >= MIN_GUESS_TOTAL_BYTES,
-            "standard input is not UTF-8, and too short to tell its encoding; {advice}"
-        );
+    let text = encoding::decode(bytes).context("standard input cannot be sent as text")?;
+    // A question may be too short for a sound guess.
+    if encoding::unicode_encoding(bytes).is_none() {
+        let name = encoding::guess(bytes).name();
         eprintln!(
-            "warning: standard input is not UTF-8, and was read as {name}; to be sure, {advice}"
-        );
-    } else if may_be_gbk(bytes) {
-        eprintln!(
-            "warning: standard input was read as UTF-8 ({:?}), but may be GBK; if so, convert it first with `iconv -f GBK -t UTF-8`",
-            text.trim()
+            "warning: standard input is not UTF-8, and was read as {name}; to be sure, convert it first, as with `iconv -f {name} -t UTF-8`"
         );
     }
     Ok(text)
-}
-
-/// Whether valid UTF-8 is also a few Chinese characters in GBK, as `лл` is `谢谢`. It cannot be refused, because so
-/// are real words, such as `да`.
-fn may_be_gbk(bytes: &[u8]) -> bool {
-    let is_chinese = |c: &[u8]| matches!(c, [0xc2..=0xdf, 0xa1..=0xbf]);
-    let mut runs = bytes.split(u8::is_ascii);
-    bytes.len() <= MAX_AMBIGUOUS_BYTES
-        && str::from_utf8(bytes).is_ok()
-        // Accented letters mostly stand alone.
-        && runs.clone().any(|run| run.len() >= 4)
-        && runs.all(|run| run.chunks(2).all(is_chinese))
-}
-
-/// Stricter than for a document, whose name already says that it is text. Also returns the encoding, if it was
-/// guessed.
-fn decode_text(bytes: &[u8]) -> Result<(String, Option<&'static str>), encoding::Error> {
-    let has_utf16_mark = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    if bytes.contains(&0) && !has_utf16_mark {
-        return Err(encoding::Error::Binary);
-    }
-    let is_utf8 = str::from_utf8(bytes).is_ok();
-    // The mark keeps the decoder from guessing.
-    let mark = if is_utf8 { UTF8_MARK } else { "" };
-    let decoded = encoding::decode(&[mark.as_bytes(), bytes].concat())?;
-    let guess = (!is_utf8 && !has_utf16_mark).then_some(decoded.encoding);
-    let text = decoded.into_lossless_text()?;
-
-    // Logs have escape codes for colours.
-    let is_unusual = |c: &char| c.is_control() && !c.is_whitespace() && *c != '\x1b';
-    if text.chars().filter(is_unusual).count() * MIN_CHARS_PER_CONTROL > text.chars().count() {
-        return Err(encoding::Error::Binary);
-    }
-    Ok((text, guess))
 }
 
 #[cfg(test)]
@@ -180,13 +127,13 @@ mod tests {
 
     #[tokio::test]
     async fn files_from_windows_are_read_whole_and_by_line() {
-        let marked = "\u{feff}你好你好\r\n\r\nhello\r\n";
+        let marked = "\u{feff}剂量调整\r\n\r\nhello\r\n";
         let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let gb18030 = b"\xc4\xe3\xba\xc3\xc4\xe3\xba\xc3\r\n\r\nhello\r\n";
+        let gb18030 = b"\xbc\xc1\xc1\xbf\xb5\xf7\xd5\xfb\r\n\r\nhello\r\n";
         for bytes in [marked.as_bytes(), utf16.as_slice(), gb18030.as_slice()] {
             let whole = PipedInput::new(bytes).read_all().await.unwrap();
-            assert_eq!(whole, "你好你好\n\nhello\n");
-            assert_eq!(lines(bytes).await, ["你好你好", "", "hello"]);
+            assert_eq!(whole, "剂量调整\n\nhello\n");
+            assert_eq!(lines(bytes).await, ["剂量调整", "", "hello"]);
         }
     }
 
@@ -200,7 +147,7 @@ mod tests {
 
     #[tokio::test]
     async fn binary_input_is_refused() {
-        let files: [&[u8]; 3] = [b"%PDF-1.7\n\x00\x9c\xff", &[0; 100], b"\x01\x02\x03\x04"];
+        let files: [&[u8]; 2] = [b"%PDF-1.7\n\x00\x9c\xff", &[0; 100]];
         for bytes in files {
             for refusal in refusals(bytes).await {
                 assert!(refusal.contains("binary content"), "{refusal}");

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use izar_client::admin::percent_encode;
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::durable::{self, NewFileReadAccess};
-use izar_documents::encoding::{self, DecodedText};
+use izar_documents::encoding;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -21,6 +22,7 @@ const EVALUATION_REQUEST_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// minute.
 const MAX_REQUEST_ATTEMPTS: u32 = 7;
 const INITIAL_RETRY_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(32);
 
 /// Sends requests to one language model through the API.
 #[derive(Clone, Copy)]
@@ -111,6 +113,7 @@ impl<'a> ModelEvaluationClient<'a> {
             _ => refused.code == "overloaded",
         };
 
+        let mut backoff = ExponentialBackoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         let mut attempt = 1;
         loop {
             let began = Instant::now();
@@ -124,7 +127,7 @@ impl<'a> ModelEvaluationClient<'a> {
                             .is_some_and(is_busy) => {}
                 response => return Ok((response?, began.elapsed())),
             }
-            tokio::time::sleep(INITIAL_RETRY_BACKOFF * 2_u32.pow(attempt - 1)).await;
+            tokio::time::sleep(backoff.next_delay()).await;
             attempt += 1;
         }
     }
@@ -179,7 +182,7 @@ pub fn read_text(path: &Path, limit_mib: u64) -> anyhow::Result<String> {
             !bytes.starts_with(b"PK\x03\x04"),
             "it is a workbook, a document or an archive; save it as CSV or as text"
         );
-        Ok(encoding::decode(&bytes).and_then(DecodedText::into_lossless_text)?)
+        Ok(encoding::decode(&bytes)?)
     };
     read().with_context(|| format!("read {}", path.display()))
 }

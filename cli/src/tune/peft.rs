@@ -147,7 +147,7 @@ fn open_files(path: &Path) -> anyhow::Result<(AdapterConverter, PeftConfig)> {
     let config = std::fs::read(path.join(ADAPTER_CONFIG_FILE))
         .with_context(|| format!("read {ADAPTER_CONFIG_FILE}"))?;
     let config = izar_documents::encoding::decode(&config).context(ADAPTER_CONFIG_FILE)?;
-    let settings = PeftConfig::parse(&config.text)?;
+    let settings = PeftConfig::parse(&config)?;
 
     let mut converter = if has(PYTORCH_ADAPTER_WEIGHTS_FILE) && !has(ADAPTER_WEIGHTS_FILE) {
         AdapterConverter::open_pytorch(&path.join(PYTORCH_ADAPTER_WEIGHTS_FILE))

@@ -238,11 +238,7 @@ fn read_blocks(
         None if format_hint == DocumentFormat::Mail && mail::has_sender_or_subject(file) => {
             mail::read(file, warnings)
         }
-        None => read_text_blocks(
-            format_hint,
-            &plain::decode(format_hint, file, warnings)?,
-            warnings,
-        ),
+        None => read_text_blocks(format_hint, &plain::decode(format_hint, file)?, warnings),
     }
 }
 

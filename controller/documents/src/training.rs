@@ -11,7 +11,7 @@ use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-use crate::encoding::{self, DecodedText};
+use crate::encoding;
 pub use record::{TrainingMessage, TrainingRecord, TrainingRole};
 
 /// The longest record. Encoding takes about 128 times as much memory.
@@ -42,8 +42,8 @@ impl<'a> TrainingFileText<'a> {
         }
         // Chinese grows by half, and is copied once for its line ends.
         reserve(3 * bytes.len())?;
-        let text = encoding::decode(bytes).and_then(DecodedText::into_lossless_text);
-        Ok(Self(text.map_err(Error::from)?.into()))
+        let text = encoding::decode(bytes).map_err(Error::from)?;
+        Ok(Self(text.into()))
     }
 
     /// Passes each record to `visit`, which may refuse it with a reason.

@@ -10,7 +10,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::encoding;
+use crate::encoding::{self, Encoding};
 use line::ParsedWordListLine;
 
 /// The lines that a warning names. Others are only counted.
@@ -42,9 +42,45 @@ enum WordListLineAmbiguity {
     PiiKindName,
 }
 
+/// Why the file of a word list gives no text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    #[error(transparent)]
+    Encoding(#[from] encoding::Error),
+    #[error(
+        "it is not UTF-8; save it as UTF-8, or name its encoding, which may be `--encoding {guess}`"
+    )]
+    EncodingNotNamed { guess: &'static str },
+    #[error(
+        "it is valid {found}, so it may not be {named}; save it as UTF-8, and leave out `--encoding`"
+    )]
+    EncodingContradicted {
+        named: &'static str,
+        found: &'static str,
+    },
+}
+
 /// Decodes a file. UTF-8 with usual line ends keeps its bytes.
-pub fn decode(file: &[u8]) -> Result<String, encoding::Error> {
-    let text = encoding::decode(file)?.into_lossless_text()?;
+///
+/// A misread list matches nothing, and nobody would notice. So its encoding is never guessed: a file that is neither
+/// UTF-8 nor marked needs it `named`.
+pub fn decode(file: &[u8], named: Option<&'static Encoding>) -> Result<String, DecodeError> {
+    let encoding = match (encoding::unicode_encoding(file), named) {
+        (Some(found), Some(named)) if found != named && !file.is_ascii() => {
+            return Err(DecodeError::EncodingContradicted {
+                named: named.name(),
+                found: found.name(),
+            });
+        }
+        (_, Some(encoding)) | (Some(encoding), None) => encoding,
+        (None, None) => {
+            // No name would help a file that is binary or broken.
+            encoding::decode(file)?;
+            let guess = encoding::guess(file).name();
+            return Err(DecodeError::EncodingNotNamed { guess });
+        }
+    };
+    let text = encoding::decode_as(file, encoding)?;
     let is_same = |original: &&str| {
         original
             .trim_start_matches('\u{feff}')

@@ -68,7 +68,7 @@ fn training(bytes: &[u8]) {
 
 /// A list, and a text that is screened with it. The verdict must not depend on how the text is cut.
 fn words(file: &[u8], text: &str) {
-    let Ok(original) = word_list::decode(file) else {
+    let Ok(original) = word_list::decode(file, None) else {
         return;
     };
     let tidy = word_list::normalize(&original);

@@ -7,9 +7,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::package::ZipPackage;
-use super::warnings::WarningCollector;
 use super::{Error, ScannedPagePolicy, damaged, flat_office, mail, ofd, plain, xml};
-use crate::image;
+use crate::{encoding, image};
 
 const COMPOUND_FILE_MAGIC: &[u8] = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1";
 const RTF_MAGIC: &[u8] = b"{\\rtf";
@@ -128,10 +127,9 @@ impl DocumentFormat {
                 return Err(Error::Picture);
             }
         } else if !start.windows(5).any(|bytes| bytes == b"%PDF-") {
-            Self::detect_text(
-                self,
-                &plain::decode(self, start, &mut WarningCollector::default())?,
-            )?;
+            // The start may end within a character, so only the reader can refuse broken ones.
+            let (text, ..) = encoding::guess(start).decode(start);
+            Self::detect_text(self, &plain::decode(self, text.as_bytes())?)?;
         }
         Ok(())
     }

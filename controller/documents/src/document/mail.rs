@@ -1,7 +1,7 @@
 //! Reads emails in MIME (EML), mailboxes of them (mbox), and web archives (MHT), which have the same form.
 //!
-//! mail-parser finds the parts. Their bytes are decoded here, because it reads text without a charset as UTF-8 and
-//! trusts a wrong charset, and many systems send GBK either way.
+//! mail-parser finds the parts. Their bytes are decoded here, because it reads text without a charset as UTF-8, and
+//! many systems send GBK that way.
 
 mod builder;
 mod code_pages;
@@ -298,8 +298,11 @@ fn parse_headers(part: MessagePart<'_>) -> Option<Message<'static>> {
     if count_replacement_chars(&shown) == 0 && !shown.contains(encoded_words::WORD_END) {
         return Some(parsed.into_owned());
     }
-    let decoded = encoding::decode_declared(raw, content_type_parameter(part, "charset")).ok()?;
-    let joined = encoded_words::normalize(&decoded.text);
+    let Ok(text) = encoding::decode_declared(raw, content_type_parameter(part, "charset")) else {
+        // The caller warns of its replacement characters.
+        return Some(parsed.into_owned());
+    };
+    let joined = encoded_words::normalize(&text);
     Some(MessageParser::new().parse_headers(&joined)?.into_owned())
 }
 

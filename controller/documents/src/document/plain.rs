@@ -3,16 +3,12 @@
 pub mod delimited;
 
 use super::outline::ParsedBlock;
-use super::warnings::{WarningCollector, WarningKind};
+use super::warnings::WarningCollector;
 use super::{DocumentFormat, Error, damaged};
 use crate::encoding;
 
 /// Returns the text of a file, with `\n` at the ends of lines.
-pub(super) fn decode(
-    named_format: DocumentFormat,
-    file: &[u8],
-    warnings: &mut WarningCollector,
-) -> Result<String, Error> {
+pub(super) fn decode(named_format: DocumentFormat, file: &[u8]) -> Result<String, Error> {
     let prefix = String::from_utf8_lossy(&file[..file.len().min(1024)]).to_ascii_lowercase();
     let declared = prefix
         .split("<meta")
@@ -27,18 +23,19 @@ pub(super) fn decode(
         rest.split(['"', '\'', ' ', '>', '/', ';'])
             .find(|word| !word.is_empty())
     });
-    let decoded = encoding::decode_declared(file, label).map_err(|error| match named_format {
+    let text = encoding::decode_declared(file, label).map_err(|error| match named_format {
         DocumentFormat::Text
         | DocumentFormat::Markdown
         | DocumentFormat::Html
-        | DocumentFormat::Csv => damaged(named_format.display_name(), error),
+        | DocumentFormat::Csv
+        | DocumentFormat::Json
+        | DocumentFormat::Xml => damaged(named_format.display_name(), error),
         _ => damaged(
             named_format.display_name(),
             "it does not begin like one; security software may have encrypted it",
         ),
     })?;
-    warnings.add(WarningKind::UndecodableBytes, decoded.undecodable_bytes);
-    Ok(strip_ansi_colours(decoded.text))
+    Ok(strip_ansi_colours(text))
 }
 
 /// Output that was copied from a terminal has ANSI codes such as `ESC[32m`, whose digits are not text.

@@ -79,10 +79,11 @@ fn layout_line_ends_and_encoding_change_nothing() {
         ];
         let line_end = ["\n", "\r\n", "\r"].choose(&mut random).unwrap();
         let text = layouts.choose(&mut random).unwrap().replace('\n', line_end);
+        let marked = format!("\u{feff}{text}");
         let file: Vec<u8> = match random.random_range(0..3) {
-            0 => format!("\u{feff}{text}").into(),
+            0 => marked.into(),
             1 => encoding_rs::GBK.encode(&text).0.into(),
-            _ => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            _ => marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         };
         assert_eq!(
             records(file.repeat(2)).unwrap(),
@@ -141,7 +142,7 @@ fn a_bad_line_is_named_but_not_quoted() {
         );
         assert!(!error.contains("secret"), "{error}");
     }
-    let cut = [GOOD.as_bytes(), b"\n{\"text\":\"\xe4\xb8\"}"].concat();
+    let cut = [GOOD.as_bytes(), b"\n{\"text\":\"\xe4\xb8"].concat();
     assert!(
         records(cut)
             .unwrap_err()

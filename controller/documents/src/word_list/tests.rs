@@ -1,5 +1,6 @@
 //! Reads word lists as people type and paste them.
 
+use encoding_rs::{GBK, UTF_16LE};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -55,7 +56,7 @@ fn a_typed_or_pasted_list_gives_its_terms_and_a_warning() {
 fn a_strict_list_keeps_its_bytes() {
     let list = "\u{feff}# a, b\r\n[a] refuse \"No, see # 5\"\r\n\r\n C#\n163.com\n3.5 mg\n1,000,000\n\
         (010) 5550\nhttps://a.example\n平等\nC++\nstock tip,\n\"保本，高收益\"\n“1. 夜莺 # 计划”";
-    let normalized = normalize(&decode(list.as_bytes()).unwrap());
+    let normalized = normalize(&decode(list.as_bytes(), None).unwrap());
     assert_eq!((&*normalized.text, normalized.warnings()), (list, vec![]));
 }
 
@@ -115,13 +116,32 @@ fn a_pattern_or_a_misplaced_kind_of_number_is_named() {
 
 #[test]
 fn other_encodings_and_line_ends_give_the_same_list() {
-    for file in [
-        encoding_rs::GBK.encode(CLEAN).0.into_owned(),
-        CLEAN.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        CLEAN.replace('\n', "\r").into_bytes(),
+    let marked = format!("\u{feff}{CLEAN}");
+    let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (file, named) in [
+        (&*GBK.encode(CLEAN).0, Some(GBK)),
+        (&utf16, None),
+        (&utf16[2..], Some(UTF_16LE)),
+        (CLEAN.replace('\n', "\r").as_bytes(), None),
     ] {
-        assert_eq!(decode(&file).unwrap(), CLEAN);
+        assert_eq!(decode(file, named).unwrap(), CLEAN);
     }
+}
+
+#[test]
+fn the_encoding_of_a_list_is_never_guessed() {
+    assert_eq!(
+        decode(&GBK.encode(CLEAN).0, None),
+        Err(DecodeError::EncodingNotNamed { guess: "GBK" })
+    );
+    assert_eq!(
+        decode(CLEAN.as_bytes(), Some(GBK)),
+        Err(DecodeError::EncodingContradicted {
+            named: "GBK",
+            found: "UTF-8"
+        })
+    );
+    assert_eq!(decode(b"merger\n", Some(GBK)).unwrap(), "merger\n");
 }
 
 #[test]

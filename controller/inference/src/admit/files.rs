@@ -332,7 +332,7 @@ fn plain_text(name: &str, file: &[u8]) -> Option<String> {
         return None;
     }
 
-    let text = encoding::decode(file).ok()?.into_lossless_text().ok()?;
+    let text = encoding::decode(file).ok()?;
     let start = text[..text.floor_char_boundary(FORMAT_SNIFF_BYTES)].trim_start();
     // Without a name, tags are more likely those of a page than of a program.
     let is_document = start.starts_with('<')
@@ -416,7 +416,8 @@ mod tests {
     #[test]
     fn text_in_any_encoding_is_taken_as_it_is_but_documents_are_not() {
         let code = "<script>\n  剂量 = 35\n\n  pay(剂量)\n</script>\n";
-        let utf16 = code.encode_utf16().flat_map(u16::to_le_bytes);
+        let marked = format!("\u{feff}{code}");
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes);
         for name in ["App.vue", "README.md", "a.txt"] {
             assert_eq!(plain_text(name, code.as_bytes()).as_deref(), Some(code));
         }
@@ -424,10 +425,8 @@ mod tests {
             plain_text("a.php", &Vec::from_iter(utf16)).as_deref(),
             Some(code)
         );
-        assert_eq!(
-            plain_text("", b"\xbc\xc1\xc1\xbf:\r\n\r\n  35").as_deref(),
-            Some("剂量:\n\n  35")
-        );
+        let gbk = b"\xbc\xc1\xc1\xbf\xb5\xf7\xd5\xfb:\r\n\r\n  35";
+        assert_eq!(plain_text("", gbk).as_deref(), Some("剂量调整:\n\n  35"));
         for (name, file) in [
             ("a.docx", &b"text"[..]),
             ("a.html", b"text"),

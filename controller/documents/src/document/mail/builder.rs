@@ -122,16 +122,13 @@ pub(super) fn count_picture(file: &[u8], warnings: &mut WarningCollector) {
     );
 }
 
-/// Decodes a text part. If the bytes are not text, the part counts as damaged.
+/// Decodes a text part. If it does not decode, the part counts as damaged.
 pub(super) fn decode_text(
     bytes: &[u8],
     charset: Option<&str>,
     warnings: &mut WarningCollector,
 ) -> String {
-    let Ok(decoded) = encoding::decode_declared(bytes, charset) else {
-        warnings.add(WarningKind::DamagedParts, 1);
-        return String::new();
-    };
-    warnings.add(WarningKind::UndecodableBytes, decoded.undecodable_bytes);
-    decoded.text
+    let decoded = encoding::decode_declared(bytes, charset);
+    warnings.add(WarningKind::DamagedParts, decoded.is_err().into());
+    decoded.unwrap_or_default()
 }

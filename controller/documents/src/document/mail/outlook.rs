@@ -171,12 +171,12 @@ impl OutlookMsgReader<'_> {
                     let narrow = self
                         .read_stream(&format!("{storage}/{MSG_STREAM_PREFIX}{id}001E"), warnings);
                     let bytes = narrow.or_else(|| self.binary_property(storage, id, warnings))?;
-                    let declared = self.text_encoding(storage, id);
-                    decode(
-                        bytes.strip_suffix(b"\0").unwrap_or(&bytes),
-                        declared,
-                        warnings,
-                    )
+                    let end = bytes.iter().rposition(|byte| *byte != 0)?;
+                    // Windows' default is also stated where nobody chose an encoding.
+                    let declared = self
+                        .text_encoding(storage, id)
+                        .filter(|declared| *declared != WINDOWS_1252);
+                    builder::decode_text(&bytes[..=end], declared.map(Encoding::name), warnings)
                 }
             };
         Some(text.trim_end_matches('\0').to_owned()).filter(|text| !text.is_empty())
@@ -237,22 +237,6 @@ impl OutlookMsgReader<'_> {
         let result = self.0.open_stream(path).ok()?.read_to_end(&mut bytes);
         warnings.add(WarningKind::DamagedParts, result.is_err().into());
         result.ok().map(|_| bytes)
-    }
-}
-
-/// A declared encoding overrides detection if the bytes fit it, unless it is only Windows' default.
-fn decode(
-    bytes: &[u8],
-    declared: Option<&'static Encoding>,
-    warnings: &mut WarningCollector,
-) -> String {
-    let trusted =
-        declared.filter(|declared| *declared != WINDOWS_1252 && str::from_utf8(bytes).is_err());
-    match trusted
-        .and_then(|encoding| encoding.decode_without_bom_handling_and_without_replacement(bytes))
-    {
-        Some(text) => text.replace("\r\n", "\n"),
-        None => builder::decode_text(bytes, declared.map(Encoding::name), warnings),
     }
 }
 

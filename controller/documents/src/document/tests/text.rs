@@ -1,6 +1,6 @@
 //! HTML, Markdown, CSV and plain text.
 
-use super::{DocumentFormat, lines};
+use super::{DocumentFormat, ScannedPagePolicy, lines, refusal};
 
 #[test]
 fn markdown_and_html_keep_their_headings_and_the_columns_of_tables() {
@@ -119,19 +119,25 @@ fn a_csv_may_have_a_title_any_encoding_and_faulty_rows() {
 }
 
 #[test]
-fn a_broken_character_is_counted_and_spoils_nothing_else() {
-    let file = [
-        "患者对青霉素过敏，请改用其他抗生素".as_bytes(),
-        b"\xe3\x80\nok",
-    ]
-    .concat();
-    assert_eq!(
-        lines(DocumentFormat::Text, file),
-        [
-            "患者对青霉素过敏，请改用其他抗生素\u{fffd}\nok",
-            "!undecodable_bytes 2"
-        ]
+fn a_broken_character_is_refused_with_advice() {
+    let file = "患者对青霉素过敏\n请改用其他抗生素".as_bytes();
+    let refusal = refusal(DocumentFormat::Text, &file[..file.len() - 1]);
+    assert!(
+        refusal.ends_with("line 2 has bytes that are not valid in UTF-8; save it as UTF-8"),
+        "{refusal}"
     );
+}
+
+#[test]
+fn the_checked_start_of_a_file_may_end_within_a_character() {
+    for encoding in [encoding_rs::UTF_8, encoding_rs::GBK] {
+        for indent in ["", " ", "  "] {
+            let text = indent.to_owned() + &"患者对青霉素过敏，请改用其他抗生素。".repeat(200);
+            DocumentFormat::Text
+                .check_start(ScannedPagePolicy::Omit, &encoding.encode(&text).0, || false)
+                .unwrap();
+        }
+    }
 }
 
 #[test]
