@@ -86,6 +86,44 @@ struct AuthorizedRawRequest {
     body: Bytes,
 }
 
+/// What a parsed request asks for.
+enum RequestIntent {
+    /// It has no prompt, and only asks whether the model exists.
+    CheckModel,
+    /// Its turn opens later, when the runner of background requests admits it.
+    RunInBackground,
+    ResumeStream(StreamCursor),
+    StartTurn,
+}
+
+impl RequestIntent {
+    fn read(request: &InferenceRequest, headers: &HeaderMap) -> Result<Self, Error> {
+        if request.prompts.is_empty() {
+            return Ok(Self::CheckModel);
+        }
+        if !request.options.background {
+            return Ok(read_resume_cursor(headers)?.map_or(Self::StartTurn, Self::ResumeStream));
+        }
+        if headers.contains_key(LAST_EVENT_ID_HEADER) {
+            return Err(Error::invalid(
+                "Last-Event-ID",
+                "to resume a background request, fetch it by id with `starting_after`",
+            ));
+        }
+        Ok(Self::RunInBackground)
+    }
+
+    /// Whether the response depends on a turn, whose admission confirms the key.
+    fn awaits_turn(&self) -> bool {
+        matches!(self, Self::ResumeStream(_) | Self::StartTurn)
+    }
+
+    /// Whether it opens a turn now, which counts it against rate limits.
+    fn opens_turn(&self) -> bool {
+        matches!(self, Self::StartTurn)
+    }
+}
+
 /// Resumes a stream whose request an agent keeps (`GET /v1/streams/{id}`). Browsers that reconnect
 /// send the id of a later event in the header; it replaces the one in the path.
 pub async fn resume_stream(
@@ -140,67 +178,74 @@ async fn parse_and_respond(
     if let Some(replica_name) = headers.get(replica::PINNED_REPLICA_REQUEST_HEADER) {
         replica::pin_request(gateway, replica_name, &request, &mut envelope)?;
     }
-    if request.prompts.is_empty() {
+
+    let intent = RequestIntent::read(&request, headers)?;
+    if !intent.awaits_turn() {
         envelope.caller = Box::pin(gateway.keys.confirm_caller(&envelope.caller)).await?;
-        gateway.quotas.count_request(&mut envelope.caller).await?;
-        gateway.models.resolve(&envelope.caller, &request.model)?;
-        return Ok(json_response(dialect.write_no_prompt_response(&request)));
     }
-    if request.options.background {
-        if headers.contains_key(LAST_EVENT_ID_HEADER) {
-            return Err(Error::invalid(
-                "Last-Event-ID",
-                "to resume a background request, fetch it by id with `starting_after`",
-            ));
+    if !intent.opens_turn() {
+        gateway.quotas.count_request(&mut envelope.caller).await?;
+    }
+
+    match intent {
+        RequestIntent::CheckModel => {
+            gateway.models.resolve(&envelope.caller, &request.model)?;
+            Ok(json_response(dialect.write_no_prompt_response(&request)))
         }
-        // A background request's turn opens only after this response, so the key has to be confirmed here.
-        envelope.caller = Box::pin(gateway.keys.confirm_caller(&envelope.caller)).await?;
-        let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
-        let is_streaming = request.options.stream;
-        gateway.quotas.count_request(&mut envelope.caller).await?;
-        let caller = envelope.caller.clone();
-        let (turn, omissions) =
-            Box::pin(background::submit(gateway, envelope, request, idempotency)).await?;
-        drop(intake_permit);
-        let skip_events = is_streaming.then_some(0);
-        let mut response = Box::pin(stored_turn::fetch(
-            gateway,
-            dialect,
-            caller,
-            turn,
-            skip_events,
-        ))
-        .await?;
-        response
-            .headers_mut()
-            .insert(REQUEST_ID_HEADER, request_id_value(turn));
-        headers::write_omitted(&omissions, response.headers_mut());
-        return Ok(response);
+        RequestIntent::RunInBackground => {
+            let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
+            Box::pin(submit_and_respond(
+                gateway,
+                envelope,
+                request,
+                idempotency,
+                intake_permit,
+            ))
+            .await
+        }
+        RequestIntent::ResumeStream(cursor) => {
+            let turn_kind = NewOrExistingTurn::Resume(cursor);
+            admit_and_respond(gateway, envelope, request, turn_kind, Some(intake_permit)).await
+        }
+        RequestIntent::StartTurn => {
+            let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
+            if request.options.max_tokens.is_none() && envelope.caller.has_quota() {
+                Box::pin(start_turn_within_quota(
+                    gateway,
+                    envelope,
+                    request,
+                    idempotency,
+                    intake_permit,
+                ))
+                .await
+            } else {
+                start_turn(gateway, envelope, request, idempotency, Some(intake_permit)).await
+            }
+        }
     }
-    if let Some(cursor) = read_resume_cursor(headers)? {
-        gateway.quotas.count_request(&mut envelope.caller).await?;
-        return admit_and_respond(
-            gateway,
-            envelope,
-            request,
-            NewOrExistingTurn::Resume(cursor),
-            Some(intake_permit),
-        )
-        .await;
-    }
-    let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
-    if request.options.max_tokens.is_none() && envelope.caller.has_quota() {
-        Box::pin(start_turn_within_quota(
-            gateway,
-            envelope,
-            request,
-            idempotency,
-            intake_permit,
-        ))
-        .await
-    } else {
-        start_turn(gateway, envelope, request, idempotency, Some(intake_permit)).await
-    }
+}
+
+/// Stores a background request, and responds with its state or its stream.
+async fn submit_and_respond(
+    gateway: &Gateway,
+    envelope: AuthorizedRawRequest,
+    request: Box<InferenceRequest>,
+    idempotency: Option<IdempotencyHashes>,
+    intake_permit: Permit<ApiKeyId>,
+) -> Result<Response<Body>, Error> {
+    let dialect = envelope.dialect;
+    let caller = envelope.caller.clone();
+    let skip_events = request.options.stream.then_some(0);
+    let (turn, omissions) =
+        Box::pin(background::submit(gateway, envelope, request, idempotency)).await?;
+    drop(intake_permit);
+
+    let fetching = stored_turn::fetch(gateway, dialect, caller, turn, skip_events);
+    let mut response = Box::pin(fetching).await?;
+    let headers = response.headers_mut();
+    headers.insert(REQUEST_ID_HEADER, request_id_value(turn));
+    headers::write_omitted(&omissions, headers);
+    Ok(response)
 }
 
 /// Starts a new turn, or repeats the earlier one that has the same `Idempotency-Key`.

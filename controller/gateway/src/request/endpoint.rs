@@ -368,9 +368,8 @@ impl AuthorizingRouteHandler {
         })
     }
 
-    /// The operation under which a caller uses the route. The route's own operation is preferred, because the chosen
-    /// one is written to the Raft log with the request's commands (`CallerAndRequiredScope`), and older controllers may
-    /// not know a narrower one.
+    /// The operation under which a caller uses the route. That is the route's own, or else the first narrower one
+    /// that the caller has. It is written to the Raft log with the request's commands (`CallerAndRequiredScope`).
     fn operation_for(&self, caller: &ApiCaller) -> Option<ApiOperationScope> {
         let [.., narrowest] = self.narrower_operations else {
             return self.operation;
