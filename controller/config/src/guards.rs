@@ -17,6 +17,7 @@ const MAX_GUARD_NAME_BYTES: usize = 32;
 /// `[guards.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "GuardSettings")]
 pub struct Settings {
     /// The service's address. `/beta/litellm_basic_guardrail_api` is added unless it ends with that.
     pub url: String,

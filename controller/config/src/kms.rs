@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The `[kms]` table of the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "KmsSettings")]
 pub struct Settings {
     /// The vendor's PKCS#11 library.
     #[schemars(extend("format" = "path"))]
@@ -31,6 +32,6 @@ pub enum KeyWrapMechanism {
     /// `CKM_AES_GCM`.
     #[default]
     AesGcm,
-    /// `CKM_AES_KEY_WRAP_PAD`, which has no nonce. Needs feature level 2.
+    /// `CKM_AES_KEY_WRAP_PAD`, which has no nonce.
     AesKeyWrapPad,
 }

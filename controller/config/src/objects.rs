@@ -14,6 +14,7 @@ pub const S3_URL_SCHEME: &str = "s3://";
 /// The object store, the same for all controllers of a site.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "ObjectStoreSettings")]
 pub struct Settings {
     /// `s3://BUCKET/PREFIX`. The bucket must exist.
     pub url: String,

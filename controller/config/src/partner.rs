@@ -10,6 +10,7 @@ use serde::Deserialize;
 /// The `[partner]` table of a controller's configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "PartnerSiteSettings")]
 pub struct Settings {
     /// The name of the other site.
     pub site: SiteId,

@@ -13,6 +13,7 @@ pub const PROXY_DISABLED_VALUE: &str = "none";
 /// `[providers.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "ProviderSettings")]
 pub struct Settings {
     /// The part before `/chat/completions`, such as `https://api.deepseek.com`. Beyond loopback, `http://` needs `allow_http`.
     pub url: String,

@@ -9,6 +9,7 @@ use serde::Deserialize;
 /// `[traces]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "TraceSettings")]
 pub struct Settings {
     /// Where the collector takes OTLP over HTTP, such as `http://localhost:4318/v1/traces`.
     pub url: String,

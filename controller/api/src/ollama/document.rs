@@ -91,7 +91,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
             json!({"capabilities": ["completion"]}),
         )
         .request_body(
-            &OpenApiFieldTypes::of_type::<models::Wanted>(),
+            &OpenApiFieldTypes::of_type::<models::OllamaShowRequest>(),
             &[],
             json!({"model": "smollm2-135m"}),
         ),

@@ -29,7 +29,7 @@ pub struct OllamaModelRouteDeps {
 }
 
 #[derive(Deserialize, JsonSchema)]
-pub struct Wanted {
+pub struct OllamaShowRequest {
     model: Option<String>,
     /// Its older name.
     name: Option<String>,
@@ -61,7 +61,7 @@ pub async fn show(
     deps: Arc<OllamaModelRouteDeps>,
     request: AuthorizedRequest,
 ) -> OllamaHandlerResult {
-    let show_request: Wanted = body::parse_json(&request.body)?;
+    let show_request: OllamaShowRequest = body::parse_json(&request.body)?;
     let name = parse_model_name(show_request.model.or(show_request.name).as_deref())?;
     let resolved_model = deps.models.resolve(&request.caller, &name)?;
     let config = deps.models.config();

@@ -11,6 +11,7 @@ use super::Groups;
 /// `[admin.oidc]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "OidcSettings")]
 pub struct Settings {
     /// The provider's URL, exactly as in the `iss` of its tokens. Must begin with `https://`.
     pub issuer: String,

@@ -9,6 +9,7 @@ use serde::Deserialize;
 /// `[alerts.mail.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "AlertMailSettings")]
 pub struct Settings {
     /// The SMTP server, by the name in its certificate.
     pub host: String,

@@ -8,6 +8,7 @@ use serde::Deserialize;
 /// `[alerts.webhooks.NAME]` in the configuration.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "AlertWebhookSettings")]
 pub struct Settings {
     /// `json` (default), `dingtalk`, `wecom` or `feishu`.
     #[serde(default)]

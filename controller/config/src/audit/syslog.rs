@@ -9,6 +9,7 @@ use serde::Deserialize;
 /// The `syslog` field of the `[audit]` table.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+#[schemars(rename = "AuditSyslogSettings")]
 pub struct Settings {
     /// The server's name or address.
     pub host: String,

@@ -1,7 +1,7 @@
 //! The admin API's part of `/openapi.json`, from the routes and the derived schemas of their types.
 //!
-//! Generated clients name their classes after the schemas. So a type keeps the name in its
-//! `#[schemars(rename)]` when it moves. A new type needs one only if its own name is taken.
+//! Generated clients name their classes after the schemas. A schema has the name of its type, which needs a
+//! `#[schemars(rename)]` only if another type has that name too.
 
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, Transform};
@@ -42,7 +42,6 @@ pub fn openapi_document() -> Value {
     if let Some(paths) = paths.as_object_mut() {
         paths.sort_keys();
     }
-    add_flattened_schemas(&mut generator);
     let mut schemas = generator.take_definitions(true);
     schemas.sort_keys();
 
@@ -57,17 +56,6 @@ pub fn openapi_document() -> Value {
             "securitySchemes": {"admin": bearer},
         },
     })
-}
-
-/// Adds released schemas that no route refers to, because their fields are flattened into other types.
-fn add_flattened_schemas(generator: &mut SchemaGenerator) {
-    generator.subschema_for::<izar_admin_types::storage::BackupGaps>();
-    generator.subschema_for::<izar_admin_types::trace::TraceEventKind>();
-    generator.subschema_for::<izar_admin_types::trace::RequestTrace>();
-    generator.subschema_for::<izar_common::health::gpu::GpuStatus>();
-    generator.subschema_for::<izar_state::audit::acts::AdminCallAuditRecord>();
-    generator.subschema_for::<izar_state::audit::acts::AdminCallActorAndRequest>();
-    generator.subschema_for::<izar_state::turns::TurnRequestAuditDetails>();
 }
 
 fn describe_operation(
@@ -189,9 +177,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flattened_type_keeps_its_released_schema() {
-        let schemas = &openapi_document()["components"]["schemas"];
-        assert_eq!(schemas["state.turns.Details"]["type"], "object");
+    fn every_schema_name_can_be_the_name_of_a_class() {
+        let document = openapi_document();
+        let schemas = document["components"]["schemas"].as_object().unwrap();
+        assert!(schemas.contains_key("ControllerStatus"));
+        for name in schemas.keys() {
+            assert!(name.chars().all(|c| c.is_ascii_alphanumeric()), "{name}");
+        }
     }
 
     /// schemars would number them in the order of the routes, so a new route could rename a schema.
