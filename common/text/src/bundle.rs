@@ -5,7 +5,6 @@ use std::io::Read;
 use std::path::Path;
 
 use izar_common::chat::TokenId;
-use izar_common::wire::level::FEATURE_LEVEL_5;
 use izar_formats::gguf::{self, vocabulary};
 use izar_formats::hub_files;
 use izar_vision::{ImageProcessor, ProcessorConfigFiles};
@@ -225,14 +224,6 @@ impl TokenizerBundle {
         }
         .with_family_eos_tokens()
         .with_prompt_format(DeepSeekPromptFormat::from_gguf(file)))
-    }
-
-    /// The bundle as programs of this feature level can read it. Below level 5, every V4 has the later prompts.
-    pub fn for_feature_level(mut self, level: u16) -> Self {
-        if level < FEATURE_LEVEL_5 && self.deepseek == Some(DeepSeekPromptFormat::V4Preview) {
-            self.deepseek = Some(DeepSeekPromptFormat::V4);
-        }
-        self
     }
 
     /// The model's chat templates.

@@ -43,7 +43,7 @@ pub enum DeepSeekPromptFormat {
     V32,
     V4,
     V41,
-    /// The first V4 checkpoints, which have one level of reasoning effort less. Stored from feature level 5 on.
+    /// The first V4 checkpoints, which have one level of reasoning effort less.
     #[serde(rename = "v4-preview")]
     V4Preview,
 }

@@ -267,7 +267,6 @@ fn stored_object_routes(
         items: handles.items.clone(),
         budget: handles.budget.clone(),
         tags: server_deps.tags.clone(),
-        batches: server_deps.batches.clone(),
         tuning: server_deps.tuning.clone(),
     });
     let store_deps = Arc::new(stores::VectorStoreRouteDeps {

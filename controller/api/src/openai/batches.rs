@@ -99,7 +99,6 @@ pub fn endpoints(gateway: &Gateway) -> BatchApiHooks {
 }
 
 async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    deps.batches.check_level()?;
     if request.body.len() > MAX_CREATE_BATCH_BODY_BYTES {
         return Err(Error::BodyTooLarge {
             limit: MAX_CREATE_BATCH_BODY_BYTES,
@@ -110,11 +109,8 @@ async fn create(deps: Arc<BatchRouteDeps>, request: AuthorizedRequest) -> Handle
         let message = format!("`completion_window` must be `{BATCH_COMPLETION_WINDOW}`");
         return Err(Error::invalid("completion_window", message));
     }
-    let lifetime_s = super::lifetime::parse(
-        &deps.items,
-        "output_expires_after",
-        create_request.output_expires_after,
-    )?;
+    let lifetime_s =
+        super::lifetime::parse("output_expires_after", create_request.output_expires_after)?;
     if let Some(pairs) = &create_request.metadata {
         objects::check_metadata_limits(
             "metadata",

@@ -17,7 +17,6 @@ use izar_inference::error::Error;
 use izar_inference::file_access::FileUse;
 use izar_inference::items::{ProjectItemStore, UploadedFileMetadata};
 use izar_inference::memory::{MemoryReservation, attach_reservation};
-use izar_services::batches::BatchService;
 use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::tuning::{TuningService, dataset};
 use izar_state::ReplicatedState;
@@ -56,7 +55,6 @@ pub struct FileRouteDeps {
     pub items: Arc<ProjectItemStore>,
     pub budget: Arc<MemoryAndThreadBudget>,
     pub tags: Arc<FileLookupTagIndexer>,
-    pub batches: Arc<BatchService>,
     pub tuning: Arc<TuningService>,
 }
 
@@ -96,18 +94,11 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
             "`purpose` must be assistants, user_data, vision, batch or fine-tune",
         ));
     }
-    if purpose == batches::BATCH_FILE_PURPOSE {
-        deps.batches.check_level()?;
-    }
     if purpose == VISION_FILE_PURPOSE {
         let checked = izar_documents::image::check_start(&form.file);
         checked.map_err(|error| Error::invalid("file", format!("`file`: {error}")))?;
     }
-    let lifetime_s = lifetime::parse(
-        &deps.items,
-        "expires_after",
-        form.get_object("expires_after"),
-    )?;
+    let lifetime_s = lifetime::parse("expires_after", form.get_object("expires_after"))?;
     if lifetime_s.is_some() && purpose == TRAINING_FILE_PURPOSE {
         return Err(Error::unsupported(
             "expires_after",

@@ -9,7 +9,6 @@ use axum::Router;
 use axum::routing::MethodFilter;
 use izar_common::clock::wall_ms;
 use izar_common::tune::MAX_LORA_RANK;
-use izar_common::wire::level;
 use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler, parse_query};
 use izar_gateway::{Gateway, body, form};
 use izar_inference::budget::MemoryAndThreadBudget;
@@ -161,9 +160,6 @@ async fn create(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> Handl
     let (file, examples) = check_dataset_file(&deps, &request, &params.training_file).await?;
     let mut validation_file = None;
     if let Some(id) = &params.validation_file {
-        // An older leader would run the job without it.
-        deps.items
-            .check_feature_level("validation_file", level::FEATURE_LEVEL_4)?;
         let checked = check_dataset_file(&deps, &request, id).await;
         validation_file = Some(
             checked

@@ -2,20 +2,14 @@
 
 use std::ops::RangeInclusive;
 
-use izar_common::wire::level;
 use izar_inference::error::Error;
-use izar_inference::items::ProjectItemStore;
 use serde_json::Value;
 
 /// Up to a hundred years. OpenAI allows 30 days, but records are kept for decades.
 const FILE_EXPIRES_AFTER_RANGE_S: RangeInclusive<u64> = 1..=100 * 365 * 86_400;
 
 /// Parses an `expires_after` object into seconds, if the client sent one.
-pub fn parse(
-    items: &ProjectItemStore,
-    field: &str,
-    expires_after: Option<Value>,
-) -> Result<Option<u64>, Error> {
+pub fn parse(field: &str, expires_after: Option<Value>) -> Result<Option<u64>, Error> {
     let Some(expires_after) = expires_after.filter(|value| !value.is_null()) else {
         return Ok(None);
     };
@@ -30,6 +24,5 @@ pub fn parse(
         );
         return Err(Error::invalid(field, message));
     }
-    items.check_feature_level(field, level::FEATURE_LEVEL_3)?;
     Ok(seconds)
 }

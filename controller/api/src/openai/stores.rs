@@ -110,7 +110,7 @@ async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
             params.passage_prefix,
             prompts.document(),
         )?,
-        edition: reindex::newest_edition(&deps.knowledge_service),
+        edition: reindex::NEWEST_EDITION,
         vision_model: vision_model.transpose()?,
     };
     let additions = additions::Addition::for_files(params.file_ids, None, params.chunking_strategy);

@@ -147,13 +147,9 @@ pub async fn validate_additions(
             .replaces
             .map(|id| objects::parse_id(FILE_ID_PREFIX, &id))
             .transpose()?;
-        if let Some(old) = replaces {
-            deps.items
-                .check_feature_level("replaces", ItemKind::Replacement.level())?;
-            if old == file.id {
-                let message = "a file cannot replace itself; upload the new version first";
-                return Err(Error::invalid("replaces", message));
-            }
+        if replaces == Some(file.id) {
+            let message = "a file cannot replace itself; upload the new version first";
+            return Err(Error::invalid("replaces", message));
         }
 
         let has_attributes = addition.attributes.is_some();
