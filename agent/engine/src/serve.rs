@@ -22,7 +22,6 @@ use izar_common::tune::FineTuningWorkerResponse;
 use izar_common::wire::pixels::ReceivedJobPixels;
 use izar_common::wire::work::{PROGRESS_REPORT_INTERVAL, WorkerProgress};
 use izar_common::wire::worker::{
-    AGENT_ACCEPTS_PROGRESS_ENV, AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV,
     AgentToWorker, MAX_FAILURE_REASON_CHARS, ModelQualityWarning, WorkerToAgent,
 };
 use izar_common::wire::{self, Extensible, encode};
@@ -125,7 +124,7 @@ pub fn run(stream: UnixStream) -> anyhow::Result<()> {
         reported_state: EngineLifecycle::Loading,
         reported_cache_version: 0,
         next_sketch_at: Instant::now(),
-        next_progress_at: std::env::var_os(AGENT_ACCEPTS_PROGRESS_ENV).map(|_| Instant::now()),
+        next_progress_at: Instant::now(),
         logged_counters: GpuCounters::default(),
         next_counters_log_at: Instant::now(),
     };
@@ -154,8 +153,8 @@ struct WorkerLoop {
     /// The version of the prefix cache in the last sketch, and when the next sketch may be sent.
     reported_cache_version: u64,
     next_sketch_at: Instant,
-    /// When the jobs' progress may be reported again. `None` if the agent does not understand that.
-    next_progress_at: Option<Instant>,
+    /// When the jobs' progress may be reported again.
+    next_progress_at: Instant,
     /// The GPU counters when they were last logged, and when they may be logged again.
     logged_counters: GpuCounters,
     next_counters_log_at: Instant,
@@ -274,10 +273,10 @@ impl WorkerLoop {
     /// Tells the agent which jobs wait or are being read, unless it has just been told.
     fn report_progress(&mut self, writer: &mut AgentFrameWriter) -> anyhow::Result<()> {
         let now = Instant::now();
-        if self.next_progress_at.is_none_or(|due_at| now < due_at) {
+        if now < self.next_progress_at {
             return Ok(());
         }
-        self.next_progress_at = Some(now + PROGRESS_REPORT_INTERVAL);
+        self.next_progress_at = now + PROGRESS_REPORT_INTERVAL;
         let jobs = self.engine.job_progress();
         if jobs.is_empty() {
             return Ok(());
@@ -382,7 +381,7 @@ impl AgentFrameWriter {
             }
         }
     }
-    /// Logs a start-up event, and reports it to an agent that has asked for them. Fails if the worker must exit.
+    /// Logs a start-up event, and reports it to the agent. Fails if the worker must exit.
     fn report_startup(&mut self, event: ModelStartupEvent) -> anyhow::Result<()> {
         let message = match event {
             ModelStartupEvent::Began(step) => WorkerToAgent::Starting { step },
@@ -399,9 +398,6 @@ impl AgentFrameWriter {
             }
             ModelStartupEvent::Warning(reason) => {
                 log::warn!(reason; "the model may answer worse than it should");
-                if std::env::var_os(AGENT_ACCEPTS_WARNINGS_ENV).is_none() {
-                    return Ok(());
-                }
                 WorkerToAgent::Warning(Extensible(ModelQualityWarning { reason }))
             }
             ModelStartupEvent::Failed(reason) => {
@@ -412,10 +408,7 @@ impl AgentFrameWriter {
                 bail!(reason);
             }
         };
-        match std::env::var_os(AGENT_ACCEPTS_STARTUP_REPORTS_ENV) {
-            Some(_) => self.send(&message),
-            None => Ok(()),
-        }
+        self.send(&message)
     }
     fn send(&mut self, message: &WorkerToAgent) -> anyhow::Result<()> {
         encode(message, &mut self.buffer);

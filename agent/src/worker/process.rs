@@ -28,7 +28,6 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::watchdog::WatchdogHandle;
 use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::worker::{
-    AGENT_ACCEPTS_PROGRESS_ENV, AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AGENT_ACCEPTS_WARNINGS_ENV,
     AgentToWorker, CalibrationFile, CalibrationProgress, LOADING_TABLES_STEP, WorkerToAgent,
 };
 use izar_common::wire::{Extensible, FrameReader, FrameWriter, pixels};
@@ -50,6 +49,14 @@ use super::hang_detector::HangDetector;
 use super::jobs::WorkerJobTable;
 use super::tail::WorkerLogTail;
 use deadline::StartupDeadline;
+
+/// Without these variables, a worker of 0.5.0 reports no steps of starting up, no warnings and no progress. They are set
+/// only for a rollback: once that has replaced the program's file, a running agent starts workers of 0.5.0.
+const ROLLED_BACK_WORKER_ENV: [(&str, &str); 3] = [
+    ("IZAR_WORKER_REPORTS", "1"),
+    ("IZAR_WORKER_WARNINGS", "1"),
+    ("IZAR_WORKER_PROGRESS", "1"),
+];
 
 /// How long a worker may take to exit after its socket is closed, before it is killed.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -132,10 +139,7 @@ impl WorkerProcess {
         // By default CUDA numbers GPUs by speed, and `cuda:0` would not be the GPU that NVML
         // calls 0.
         command.env("CUDA_DEVICE_ORDER", "PCI_BUS_ID");
-        command
-            .env(AGENT_ACCEPTS_STARTUP_REPORTS_ENV, "1")
-            .env(AGENT_ACCEPTS_WARNINGS_ENV, "1")
-            .env(AGENT_ACCEPTS_PROGRESS_ENV, "1");
+        command.envs(ROLLED_BACK_WORKER_ENV);
         command.env(STARTUP_STAGE_TIMEOUT_ENV, gpu_timeout.as_secs().to_string());
         if external.is_none() {
             let defaults = NCCL_LOG_ENV_DEFAULTS.into_iter();

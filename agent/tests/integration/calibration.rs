@@ -17,9 +17,7 @@ use izar_common::tune::{
     FineTuningWorkerRequest, FineTuningWorkerResponse, TrainingExample, TrainingStepRequest,
 };
 use izar_common::wire::agent::{ActivationPrecision, EngineOptions, WeightQuantization};
-use izar_common::wire::worker::{
-    AGENT_ACCEPTS_STARTUP_REPORTS_ENV, AgentToWorker, CalibrationFile, LOADING_STEP, WorkerToAgent,
-};
+use izar_common::wire::worker::{AgentToWorker, CalibrationFile, LOADING_STEP, WorkerToAgent};
 use izar_common::wire::{Extensible, FrameReader, FrameWriter};
 use izar_formats::model::weights::WeightSource;
 use izar_models::adapter::LoraBaseModel;
@@ -125,7 +123,6 @@ impl StoredModel {
         let (ours, theirs) = StdStream::pair().unwrap();
         let process = tokio::process::Command::new(env!("CARGO_BIN_EXE_izar-agent"))
             .arg("worker")
-            .env(AGENT_ACCEPTS_STARTUP_REPORTS_ENV, "1")
             .stdin(OwnedFd::from(theirs))
             .stderr(Stdio::piped())
             .kill_on_drop(true)
@@ -153,6 +150,7 @@ impl StoredModel {
             match rx.expect().await.unwrap() {
                 WorkerToAgent::Calibrating(progress) => steps.push(progress.0.describe()),
                 WorkerToAgent::Starting { step } => steps.push(step),
+                WorkerToAgent::Warning(_) => {}
                 WorkerToAgent::Ready { numerics } => break numerics,
                 other => panic!("{other:?}"),
             }

@@ -33,16 +33,6 @@ pub const CALIBRATING_STEP: &str = "calibrating";
 /// The same while it loads n-gram tables. The worker repeats this step in `Starting` whenever it has advanced.
 pub const LOADING_TABLES_STEP: &str = "loading the n-gram tables";
 
-/// An agent sets this environment variable if it understands `Starting` and `FellBack`. After an
-/// upgrade, an older agent can start a newer worker.
-pub const AGENT_ACCEPTS_STARTUP_REPORTS_ENV: &str = "IZAR_WORKER_REPORTS";
-
-/// The same for `Warning`.
-pub const AGENT_ACCEPTS_WARNINGS_ENV: &str = "IZAR_WORKER_WARNINGS";
-
-/// The same for `Progress`.
-pub const AGENT_ACCEPTS_PROGRESS_ENV: &str = "IZAR_WORKER_PROGRESS";
-
 /// From the agent. The first frame is `Load`; the worker exits when the stream ends.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AgentToWorker {
@@ -94,16 +84,15 @@ pub enum WorkerToAgent {
     },
     /// Which prompt prefixes the KV cache holds, sent when that changes.
     Sketch(PrefixCacheSketch),
-    /// A step of starting up has begun. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
+    /// A step of starting up has begun.
     Starting { step: String },
-    /// A fast path has failed its check, and a slower one replaces it. See [`AGENT_ACCEPTS_STARTUP_REPORTS_ENV`].
+    /// A fast path has failed its check, and a slower one replaces it.
     FellBack { reason: String },
-    /// Comes before `Ready`. See [`AGENT_ACCEPTS_WARNINGS_ENV`].
+    /// Comes before `Ready`.
     Warning(Extensible<ModelQualityWarning>),
-    /// See [`AGENT_ACCEPTS_PROGRESS_ENV`].
+    /// Which jobs wait, and which prompts are being read.
     Progress(Extensible<WorkerProgress>),
-    /// The calibration has begun or advanced, perhaps within a layer. The next `Starting` ends it. Only agents that
-    /// understand this ask for calibrated rounding.
+    /// The calibration has begun or advanced, perhaps within a layer. The next `Starting` ends it.
     Calibrating(Extensible<CalibrationProgress>),
 }
 impl WireMessage for WorkerToAgent {

@@ -63,7 +63,20 @@ impl Agent {
             job: job(prompt, &[], max_tokens),
         });
     }
+    /// Returns the next frame, without the reports of starting up and of progress, whose number depends on timing.
     fn next(&mut self) -> WorkerToAgent {
+        loop {
+            match self.read_frame() {
+                WorkerToAgent::Starting { .. }
+                | WorkerToAgent::Calibrating(_)
+                | WorkerToAgent::FellBack { .. }
+                | WorkerToAgent::Warning(_)
+                | WorkerToAgent::Progress(_) => {}
+                frame => return frame,
+            }
+        }
+    }
+    fn read_frame(&mut self) -> WorkerToAgent {
         loop {
             if let Ok((frame, length)) = wire::decode(&self.buffer) {
                 self.buffer.advance(length);
