@@ -172,42 +172,33 @@ pub fn register_metrics(metrics: &ControllerMetrics, agents: &AgentConnectionPoo
             }
         },
     );
-    register_repair_metrics(
-        metrics,
-        agents,
-        ["izar_gpu_repairs_total", "izar_gpu_repairs_open"],
-    );
-    // Their earlier names, which dashboards and alerts may still use.
-    register_repair_metrics(
-        metrics,
-        agents,
-        ["izar_gpu_remedies_total", "izar_gpu_remedies_open"],
-    );
+    register_repair_metrics(metrics, agents);
 }
 
 /// Registers the metrics of GPU repairs: how they ended, and those under way.
-fn register_repair_metrics(
-    metrics: &ControllerMetrics,
-    agents: &AgentConnectionPool,
-    [total, open]: [&'static str; 2],
-) {
+fn register_repair_metrics(metrics: &ControllerMetrics, agents: &AgentConnectionPool) {
     let pool = agents.clone();
     let help = "GPU repairs that ended while this controller led.";
-    metrics.register_labeled(total, help, MetricKind::Counter, move |samples| {
-        let ended = pool.repair_counts();
-        for action in GpuRepairAction::ALL {
-            for outcome in GpuRepairOutcome::ALL {
-                let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
-                samples(
-                    &[("verb", action.as_str()), ("outcome", outcome.as_str())],
-                    count as f64,
-                );
+    metrics.register_labeled(
+        "izar_gpu_repairs_total",
+        help,
+        MetricKind::Counter,
+        move |samples| {
+            let ended = pool.repair_counts();
+            for action in GpuRepairAction::ALL {
+                for outcome in GpuRepairOutcome::ALL {
+                    let count = ended.get(&(action, outcome)).copied().unwrap_or(0);
+                    samples(
+                        &[("verb", action.as_str()), ("outcome", outcome.as_str())],
+                        count as f64,
+                    );
+                }
             }
-        }
-    });
+        },
+    );
     let pool = agents.clone();
     metrics.register_labeled(
-        open,
+        "izar_gpu_repairs_open",
         "GPU repairs under way.",
         MetricKind::Gauge,
         move |samples| {
