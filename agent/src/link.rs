@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::controllers::KnownControllers;
 use izar_common::disk;
 use izar_common::health::{AgentReport, MachineStatus};
@@ -41,7 +42,6 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use izar_common::backoff::ExponentialBackoff;
 use crate::gpu::GpuMonitor;
 use crate::worker::WorkerSupervisor;
 use crate::worker::files::ModelFileSources;
@@ -311,7 +311,7 @@ async fn run_session(
 ) -> anyhow::Result<()> {
     let (tx, rx) = connection.open_bi(StreamKind::Session).await?;
     let ended = tokio::select! {
-        ended = send_reports(shared, connection.level(), tx) => ended.map_err(Into::into),
+        ended = send_reports(shared, tx) => ended.map_err(Into::into),
         ended = receive_messages(shared, connection, rx) => ended.inspect_err(|error| connection.refuse_frame(error)).map_err(Into::into),
         ended = accept_streams(shared, connection) => ended,
         () = shared.stop.cancelled() => {
@@ -326,13 +326,9 @@ async fn run_session(
 /// Sends a report on every change, at least every [`IDLE_REPORT_INTERVAL`] ([`BUSY_REPORT_INTERVAL`] with jobs), and
 /// never more often than every [`MIN_REPORT_INTERVAL`]. Other messages follow a report only when they have changed:
 /// each worker's prefix cache sketch and kernel fallbacks, and the state of certificates and disk.
-async fn send_reports(
-    shared: &ControllerLinkShared,
-    feature_level: u16,
-    mut tx: StreamSender,
-) -> std::io::Result<()> {
+async fn send_reports(shared: &ControllerLinkShared, mut tx: StreamSender) -> std::io::Result<()> {
     let offers = shared.workers.external_engines();
-    if !offers.engines.is_empty() && feature_level >= wire::level::FEATURE_LEVEL_2 {
+    if !offers.engines.is_empty() {
         tx.send(&AgentToController::Engines(Extensible(offers)))
             .await?;
     }
@@ -363,7 +359,7 @@ async fn send_reports(
         let loading = shared.workers.loading_report();
         // Sending waits for a slow controller; the watchdog must not take that for a hang.
         watchdog.clear_deadline();
-        if loading != sent_loading && feature_level >= wire::level::FEATURE_LEVEL_5 {
+        if loading != sent_loading {
             sent_loading.clone_from(&loading);
             tx.send(&AgentToController::Loading(Extensible(loading)))
                 .await?;
@@ -428,9 +424,7 @@ async fn send_reports(
             )));
         }
         for message in updates {
-            if message.level() <= feature_level {
-                tx.send(&message).await?;
-            }
+            tx.send(&message).await?;
         }
         sent_fallbacks = fallbacks;
         let machine = shared.monitors.machine_status();

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use crate::engines::ModelEngineKind;
 use crate::id::Hash;
 use crate::seal::WrappedKey;
-use crate::wire::level;
 
 /// The name of the architecture, `model_type` in `config.json`.
 pub const BERT_ARCHITECTURE: &str = "bert";
@@ -88,12 +87,6 @@ impl ModelManifest {
         Some(self.architecture.split_once(':')?.0)
     }
 
-    /// Whether the model only makes embeddings or rankings. The echo model also writes text, so it
-    /// does not count.
-    pub fn is_encoder(&self) -> bool {
-        self.engine() == ModelEngineKind::Encoder
-    }
-
     /// Whether the model transcribes speech.
     pub fn is_speech(&self) -> bool {
         self.engine().capabilities().transcribes
@@ -113,20 +106,6 @@ impl ModelManifest {
     /// Whether the model reads images.
     pub fn has_vision(&self) -> bool {
         self.architecture.ends_with(VISION_ARCHITECTURE_SUFFIX)
-    }
-
-    /// The feature level that registering the model needs. Version 0.1.0 would mistake newer encoders for language
-    /// models, and cannot read their text bundles, or those of models with vision.
-    pub fn level(&self) -> u16 {
-        let is_bert = self
-            .architecture
-            .trim_end_matches(CROSS_ENCODER_ARCHITECTURE_SUFFIX)
-            == BERT_ARCHITECTURE;
-        if self.is_encoder() && !is_bert || self.has_vision() {
-            level::FEATURE_LEVEL_2
-        } else {
-            level::FEATURE_LEVEL_1
-        }
     }
 
     /// The id of this revision: SHA-256 of its JSON.

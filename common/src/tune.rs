@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::chat::TokenId;
 use crate::id::{Hash, ItemId};
+use crate::wire::Extensible;
 use crate::wire::peer::raw_bytes;
-use crate::wire::{Extensible, level};
 
 /// The most bytes in one request or response.
 pub const MAX_ADAPTER_PART_BYTES: usize = 1 << 20;
@@ -114,16 +114,6 @@ pub enum FineTuningWorkerResponse {
     Trained { loss: f32 },
     /// Answers a [`TrainingMemoryQuery`].
     Checked(Extensible<TrainingMemoryFit>),
-}
-
-impl FineTuningWorkerRequest {
-    /// The feature level that this request needs.
-    pub fn level(&self) -> u16 {
-        match self {
-            Self::Put { .. } | Self::Get { .. } | Self::Train(_) => level::FEATURE_LEVEL_1,
-            Self::Check(_) | Self::Evaluate(_) => level::FEATURE_LEVEL_4,
-        }
-    }
 }
 
 impl TrainingExample {

@@ -41,12 +41,9 @@ fn deployment(admin: &Admin) -> Value {
     admin.json(&["models", "list"]).unwrap()["deployments"][0].clone()
 }
 
-fn site_at_level_2(controllers: usize) -> Site {
+fn started_site(controllers: usize) -> Site {
     let mut site = Site::new(controllers, false);
     site.start_controllers();
-    until_true("level 2", || {
-        site.admin(1).json(&["level"]).unwrap()["usable"].as_u64() >= Some(2)
-    });
     site
 }
 
@@ -77,7 +74,7 @@ fn question(model: &str) -> Value {
 #[test]
 fn four_replicas_use_four_gpus_and_one_whose_gpu_fails_moves_to_a_fifth() {
     let _machine = izar_tests::shared();
-    let mut site = site_at_level_2(1);
+    let mut site = started_site(1);
     site.start_agent("a1");
     let server = Server::start(&mut site, "g1", "gpus 8", "");
     wait_state(&site, "g1", 7, "healthy");
@@ -116,7 +113,7 @@ fn four_replicas_use_four_gpus_and_one_whose_gpu_fails_moves_to_a_fifth() {
 #[test]
 fn no_weights_go_to_a_server_that_cannot_run_them_on_a_gpu() {
     let _machine = izar_tests::shared();
-    let mut site = site_at_level_2(1);
+    let mut site = started_site(1);
     site.start_agent("a1");
     let _server = Server::start(&mut site, "g1", "gpus 2", "");
     wait_state(&site, "g1", 1, "healthy");
@@ -175,22 +172,12 @@ fn no_weights_go_to_a_server_that_cannot_run_them_on_a_gpu() {
 }
 
 #[test]
-fn defaults_keep_the_quality_and_the_context_also_at_feature_level_1() {
+fn defaults_keep_the_quality_and_the_context() {
     let _machine = izar_tests::shared();
-    let mut site = Site::new(1, false);
-    std::fs::create_dir_all(site.data("c1")).unwrap();
-    std::fs::write(site.data("c1").join("hold-level"), "").unwrap();
-    site.start_controllers();
+    let mut site = started_site(1);
     site.start_agent("a1");
     import_tiny(&site, 1 << 20);
     let admin = site.admin(1);
-    for new in ["--device cuda", "--idle-after 10m"] {
-        assert_refused(
-            run(&admin, &format!("models deploy tiny {new}")),
-            "needs feature level 2",
-        );
-    }
-    assert_eq!(deployment(&admin), Value::Null);
 
     let one_context = "models deploy tiny --replicas 0 --cache-type f32 --max-batch 1";
     let said = izar(&admin, one_context);
@@ -201,14 +188,10 @@ fn defaults_keep_the_quality_and_the_context_also_at_feature_level_1() {
     let full_mib = deployment(&admin)["cache_bytes"].as_u64().unwrap() >> 20;
     assert!(full_mib > 512, "{full_mib}");
 
-    assert_refused(
-        run(
-            &admin,
-            "models deploy tiny --quant int4 --rounding calibrated",
-        ),
-        "needs feature level 5",
+    izar(
+        &admin,
+        "models deploy tiny --quant int4 --rounding plain --cache-mib 1",
     );
-    izar(&admin, "models deploy tiny --quant int4 --cache-mib 1");
     let said = izar(&admin, "models deploy tiny --replicas 1 --wait");
     assert!(
         said.contains("int4 on cpu, plain rounding")

@@ -48,7 +48,7 @@ pub(super) async fn serve_job(
         pixel_cache,
         ..
     } = &*shared;
-    let receiving = receive_job(stream_kind, connection.level(), &mut rx);
+    let receiving = receive_job(stream_kind, &mut rx);
     let (SubmitJob { worker, mut job }, origin, cache_hit) =
         match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, receiving).await {
             Ok(Ok(submit)) => submit,
@@ -69,7 +69,6 @@ pub(super) async fn serve_job(
         reason,
         retryable: true,
     };
-    let reports_progress = connection.level() >= wire::level::FEATURE_LEVEL_5;
     let submitted = match (&fetched, origin) {
         (Err(error), _) => Err(failure(format!("{error:#}"))),
         (Ok(_memory), None) => workers.submit(&worker, job).map_err(failure),
@@ -81,7 +80,7 @@ pub(super) async fn serve_job(
                     result = &mut submitting => break result.map_err(|loss| JobEvent::Lost(Box::new(Extensible(loss)))),
                     () = until_cancelled(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
                     // A suspect waits for another one, which is watched for hangs itself.
-                    () = tokio::time::sleep(PROGRESS_REPORT_INTERVAL), if reports_progress => {}
+                    () = tokio::time::sleep(PROGRESS_REPORT_INTERVAL) => {}
                 }
                 let waiting = JobEvent::Progress(JobStage::Waiting);
                 replay_buffer.push(&buffered, &waiting, Instant::now());
@@ -101,7 +100,7 @@ pub(super) async fn serve_job(
         }
     };
     job.expect_cache_hit(cache_hit);
-    let forwarded = forward_events(&job, &mut tx, &mut rx, reports_progress, |event| {
+    let forwarded = forward_events(&job, &mut tx, &mut rx, |event| {
         token_counter.count_event(event);
         replay_buffer.push(&buffered, event, Instant::now())
     })
@@ -138,7 +137,6 @@ pub(super) async fn serve_job(
 
 async fn receive_job(
     stream_kind: StreamKind,
-    feature_level: u16,
     rx: &mut StreamReceiver,
 ) -> Result<(SubmitJob, Option<JobRequestIdentity>, ExpectedCacheHit), wire::Error> {
     let submit = rx.expect().await?;
@@ -146,9 +144,7 @@ async fn receive_job(
     let mut cache_hit = ExpectedCacheHit::default();
     if stream_kind == StreamKind::WatchedJob {
         origin = Some(rx.expect().await?);
-        if feature_level >= wire::level::FEATURE_LEVEL_5 {
-            cache_hit = rx.expect().await?;
-        }
+        cache_hit = rx.expect().await?;
     }
     Ok((submit, origin, cache_hit))
 }
@@ -160,7 +156,6 @@ async fn forward_events(
     job: &RunningJob,
     tx: &mut StreamSender,
     rx: &mut StreamReceiver,
-    reports_progress: bool,
     record: impl Fn(&JobEvent),
 ) -> std::io::Result<bool> {
     loop {
@@ -173,9 +168,7 @@ async fn forward_events(
         while let Some(event) = next {
             is_last = event.is_last();
             record(&event);
-            if reports_progress || !matches!(event, JobEvent::Progress(_)) {
-                tx.enqueue(&event);
-            }
+            tx.enqueue(&event);
             next = if is_last || tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
                 None
             } else {
@@ -224,15 +217,7 @@ pub(super) async fn serve_resume(
         let mut position = 0;
         loop {
             changes.mark_unchanged();
-            while let Some(mut event) = buffered.event_after(position) {
-                if let JobEvent::Lost(loss) = &event
-                    && connection.level() < wire::level::FEATURE_LEVEL_4
-                {
-                    event = JobEvent::Failed {
-                        reason: loss.reason.clone(),
-                        retryable: true,
-                    };
-                }
+            while let Some(event) = buffered.event_after(position) {
                 tx.enqueue(&event);
                 let JobEvent::Tokens { tokens, .. } = &event else {
                     tx.flush().await?;
@@ -244,9 +229,7 @@ pub(super) async fn serve_resume(
                     tx.flush().await?;
                 }
             }
-            if let Some(stage) = buffered.stage()
-                && connection.level() >= wire::level::FEATURE_LEVEL_5
-            {
+            if let Some(stage) = buffered.stage() {
                 tx.enqueue(&JobEvent::Progress(stage));
             }
             tx.flush().await?;

@@ -18,7 +18,6 @@ use izar_common::quic::PeerConnection;
 use izar_common::seal::DataKey;
 use izar_common::wire::agent::{ModelKeyRequest, ModelKeyResponse};
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::level;
 use izar_common::wire::worker::CalibrationFile;
 use izar_spread::{AgentSwarm, ModelFileFetcher, is_sent_in_pieces};
 use tokio::sync::Semaphore;
@@ -261,25 +260,20 @@ impl ModelFileSources {
         store: &BlobStore,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Error> {
-        let mut connections: Vec<_> = self.connections().values().cloned().collect();
+        let connections: Vec<_> = self.connections().values().cloned().collect();
         if connections.is_empty() {
             return Err(Error::NoController);
         }
         let name = || file.name.clone();
-        let mut last_error = Error::Missing { file: name() };
         if let Some(fetcher) = fetcher.filter(|_| is_sent_in_pieces(file.bytes)) {
-            match fetcher.fetch(file, progress).await {
-                Ok(_) => return Ok(()),
-                Err(izar_spread::Error::Missing) => {}
-                Err(source) => {
-                    last_error = Error::PieceFetch {
-                        file: name(),
-                        source,
-                    }
-                }
-            }
-            // Controllers of version 0.1.0 send only whole files.
-            connections.retain(|connection| connection.level() < level::FEATURE_LEVEL_2);
+            return match fetcher.fetch(file, progress).await {
+                Ok(_) => Ok(()),
+                Err(izar_spread::Error::Missing) => Err(Error::Missing { file: name() }),
+                Err(source) => Err(Error::PieceFetch {
+                    file: name(),
+                    source,
+                }),
+            };
         }
 
         let _permit = self
@@ -287,6 +281,7 @@ impl ModelFileSources {
             .acquire()
             .await
             .expect("the semaphore is never closed");
+        let mut last_error = Error::Missing { file: name() };
         for connection in &connections {
             match blob::fetch(connection, file, store, progress).await {
                 Ok(()) => return Ok(()),

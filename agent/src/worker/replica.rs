@@ -6,6 +6,7 @@ mod faults;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::blob::BlobStore;
 use izar_common::chat::WorkerJob;
 use izar_common::draft::{DraftMethod, DraftModel};
@@ -31,7 +32,6 @@ use super::jobs::WorkerJobTable;
 use super::loading::LoadingMonitor;
 use super::process::{WorkerProcess, WorkerStartupReport, WorkerStartupStep};
 use super::tail::WorkerLogTail;
-use izar_common::backoff::ExponentialBackoff;
 use crate::gpu::WorkerWorkShare;
 use crate::threads;
 

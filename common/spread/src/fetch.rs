@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::id::NodeRole;
 use izar_common::manifest::ManifestFileEntry;
 use izar_common::quic::{PeerConnection, bulk};
@@ -36,7 +37,7 @@ const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 /// Why a file was not fetched. The next attempt keeps the pieces that have arrived.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("no controller that sends pieces has the file")]
+    #[error("no controller has the file")]
     Missing,
     #[error("no source delivers the file: {0}")]
     Sources(String),
@@ -135,7 +136,8 @@ impl ModelFileFetcher {
         let mut download_progress = download.progress.subscribe();
         let mut pulls = ActivePiecePulls::default();
         let mut searches = JoinSet::new();
-        let mut search_interval = INITIAL_PEER_SEARCH_INTERVAL;
+        let mut search_backoff =
+            ExponentialBackoff::new(INITIAL_PEER_SEARCH_INTERVAL, MAX_PEER_SEARCH_INTERVAL);
         let mut next_search = Instant::now();
         let mut last_piece_at = Instant::now();
         loop {
@@ -152,8 +154,7 @@ impl ModelFileFetcher {
                 () = sleep_until(next_search) => {
                     self.pull_from_controllers(download, &mut pulls);
                     self.search_peers(download, &mut searches);
-                    next_search = Instant::now() + search_interval;
-                    search_interval = MAX_PEER_SEARCH_INTERVAL.min(search_interval * 2);
+                    next_search = Instant::now() + search_backoff.next_delay();
                 }
                 Some(found) = searches.join_next() => {
                     for peer in found.unwrap_or_default() {

@@ -1,4 +1,4 @@
-//! The messages of a `StreamKind::Pieces` stream, which an agent opens for one request. Needs level 2.
+//! The messages of a `StreamKind::Pieces` stream, which an agent opens for one request.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -14,8 +14,8 @@ use izar_common::blob::BlobStore;
 use izar_common::id::Hash;
 use izar_common::quic::{PeerConnection, QuicEndpoint, StreamReceiver, StreamSender, bulk};
 use izar_common::tasks;
+use izar_common::wire::Extensible;
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{Extensible, level};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::Semaphore;
@@ -102,11 +102,8 @@ impl AgentSwarm {
         Ok(swarm)
     }
 
-    /// Uses a controller for as long as this session is open, unless it is too old.
+    /// Uses a controller for as long as this session is open.
     pub fn add_controller(&self, session: &PeerConnection) {
-        if session.level() < level::FEATURE_LEVEL_2 {
-            return;
-        }
         let mut sessions = lock(&self.sessions);
         sessions.retain(ControllerSession::is_open);
         sessions.push(ControllerSession {

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::external::{ExternalEngineOffers, ExternalEngineSpec, MultiNodeGroup};
-use super::{Extensible, WireMessage, level};
+use super::{Extensible, WireMessage};
 use crate::chat::{JobEvent, MAX_SEALED_REQUEST_BYTES, WorkerJob};
 use crate::draft::DraftMethod;
 use crate::health::gpu::{GpuHealthHold, GpuRepairOrder};
@@ -57,21 +57,6 @@ pub enum AgentToController {
 impl WireMessage for AgentToController {
     const MESSAGE_TYPE: u16 = 16;
     const MAX_PAYLOAD_BYTES: usize = 1 << 20;
-}
-
-impl AgentToController {
-    /// The feature level that a connection needs for this message.
-    pub fn level(&self) -> u16 {
-        match self {
-            Self::Report(_) | Self::Sketch { .. } | Self::Machine(_) => level::FEATURE_LEVEL_1,
-            Self::FellBack(_) | Self::Cards(_) | Self::Used(_) | Self::Engines(_) => {
-                level::FEATURE_LEVEL_2
-            }
-            Self::Troubles(_) | Self::ModelDisk(_) => level::FEATURE_LEVEL_3,
-            Self::Faults(_) | Self::Threads(_) => level::FEATURE_LEVEL_4,
-            Self::Work(_) | Self::Loading(_) => level::FEATURE_LEVEL_5,
-        }
-    }
 }
 
 /// What is wrong on an agent, in sentences for operators.
@@ -173,9 +158,9 @@ pub enum ControllerToAgent {
     /// All revoked certificates, which the agent must refuse. Sent first on every session, and
     /// after each change.
     Revoked(Vec<Revocation>),
-    /// The site's controllers. Sent on every session, and after each change. Level 2.
+    /// The site's controllers. Sent on every session, and after each change.
     Controllers(Extensible<super::peer::ControllerAddressList>),
-    /// An operator wants unused model files deleted. Level 3.
+    /// An operator wants unused model files deleted.
     Prune(Extensible<PruneModelFiles>),
 }
 impl WireMessage for ControllerToAgent {
@@ -265,7 +250,7 @@ pub struct EngineOptions {
     /// What proposes tokens. Never set for an external engine.
     pub draft: Option<DraftMethod>,
     /// Whether rounding to four bits weights each input by its size on a calibration text. Only for language models
-    /// with `int4` or `int4-experts`. Level 5.
+    /// with `int4` or `int4-experts`.
     pub is_calibrated: bool,
 }
 
@@ -369,19 +354,6 @@ impl EngineOptions {
             WeightRounding::Calibrated
         } else {
             WeightRounding::Plain
-        }
-    }
-
-    /// The feature level that a reader needs.
-    pub fn level(&self) -> u16 {
-        match self.device {
-            _ if self.is_calibrated => level::FEATURE_LEVEL_5,
-            _ if self.quant == WeightQuantization::Int4Experts => level::FEATURE_LEVEL_3,
-            _ if self.external.is_some() || self.draft.is_some() => level::FEATURE_LEVEL_2,
-            ComputeDevice::AnyCuda => level::FEATURE_LEVEL_2,
-            ComputeDevice::Cpu | ComputeDevice::Cuda(_) | ComputeDevice::Wgpu => {
-                level::FEATURE_LEVEL_1
-            }
         }
     }
 
@@ -522,7 +494,7 @@ words! {
         Int16 = "int16",
         /// On a GPU: each tensor as the checkpoint has it, such as bf16, FP8 or FP4.
         Native = "native",
-        /// For a mixture of experts: routed experts as in int4, and everything else as in int8. Level 3.
+        /// For a mixture of experts: routed experts as in int4, and everything else as in int8.
         Int4Experts = "int4-experts",
     }
 }
@@ -537,7 +509,7 @@ impl WeightQuantization {
 words! {
     /// How weights are rounded to four bits.
     WeightRounding {
-        /// Most exactly where a calibration text gives the largest inputs. Level 5.
+        /// Most exactly where a calibration text gives the largest inputs.
         Calibrated = "calibrated",
         /// As if all inputs mattered equally.
         Plain = "plain",

@@ -111,18 +111,6 @@ pub struct ModelImportOptions {
     pub peer_space: PeerModelDiskSpace,
     /// Where the import reports its progress.
     pub progress: watch::Sender<blob::ImportProgress>,
-    /// The sites' feature level; `None` means the newest.
-    pub feature_level: Option<u16>,
-}
-
-impl ModelImportOptions {
-    /// The bundle in a form that every program of the sites can read.
-    fn storable(&self, bundle: TokenizerBundle) -> TokenizerBundle {
-        match self.feature_level {
-            Some(level) => bundle.for_feature_level(level),
-            None => bundle,
-        }
-    }
 }
 
 /// Imports a GGUF model, or a folder in Hugging Face format, under a name. Returns the manifest to
@@ -261,7 +249,6 @@ fn import_gguf(
     };
     check_tokenizer(path, &bundle, &shape)?;
     let files = store_files(path, &shards, options, store)?;
-    let bundle = options.storable(bundle);
     build_manifest(path, name, ModelFormat::Gguf, files, &bundle, shape, store)
 }
 
@@ -363,7 +350,7 @@ fn import_folder(
         name,
         ModelFormat::Safetensors,
         files,
-        &options.storable(bundle),
+        &bundle,
         shape,
         store,
     )
@@ -438,7 +425,7 @@ impl ImportedModelShape {
         if architecture == BERT_ARCHITECTURE
             && (bundle.prompts.is_some() || embedding.pooling == PoolingMode::Last)
         {
-            // See `ModelManifest::level`.
+            // The architecture is part of the revision's id, so the same files must always get this suffix.
             architecture += EMBEDDING_ARCHITECTURE_SUFFIX;
         }
         let context = encoder.max_context as u32;

@@ -26,9 +26,6 @@ use crate::models::ResolvedModel;
 const ADAPTER_SAVE_SLEEP_FACTOR: u32 = 9;
 const MAX_ADAPTER_SAVE_SLEEP: Duration = Duration::from_millis(200);
 
-/// The reason with which agents of version 0.3.0 and before refuse every tuning request for a split model.
-const SPLIT_MODEL_TUNING_REFUSAL_MESSAGE: &str = "adapters need a deployment that is not split";
-
 /// What a [`TuningWorkerSession`] needs to move adapters between workers and storage.
 pub struct AdapterTransferService {
     pub(crate) raft: RaftHandle,
@@ -66,19 +63,6 @@ impl AdapterTransferService {
     /// The number of a base model's layers, unless this controller cannot read its files.
     pub async fn base_layer_count(&self, model: &RegisteredModel) -> Option<usize> {
         Some(self.agents.footprint(model).await.ok()?.layer_count())
-    }
-
-    /// The workers whose agents are too old for a tuning request.
-    pub fn workers_too_old_for(&self, request: &FineTuningWorkerRequest) -> Vec<WorkerId> {
-        let fleet = self.agents.fleet();
-        let old_agents = fleet
-            .agents
-            .values()
-            .filter(|view| view.level < request.level());
-        old_agents
-            .flat_map(|view| view.workers())
-            .map(|report| report.worker.clone())
-            .collect()
     }
 
     /// Joins the running transfer to a destination, or adds one.
@@ -169,12 +153,6 @@ impl<'a> TuningWorkerSession<'a> {
                 Err(interrupted("the worker has lost the adapter"))
             }
             Ok(JobEvent::Tuned(response)) => Ok(response),
-            // Another replica may be on a newer agent.
-            Ok(JobEvent::Refused { reason }) if reason == SPLIT_MODEL_TUNING_REFUSAL_MESSAGE => {
-                Err(interrupted(
-                    "the agent is too old for adapters on a split model; ask an operator to upgrade it",
-                ))
-            }
             Ok(JobEvent::Refused { reason }) => Err(Error::invalid("model", reason)),
             Ok(JobEvent::Failed {
                 reason,

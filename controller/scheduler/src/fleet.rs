@@ -93,13 +93,13 @@ pub struct AgentView {
     /// The threads of its workers on CPUs.
     #[serde(skip)]
     pub threads: BTreeMap<WorkerId, WorkerThreadAllotment>,
-    /// The work of its workers that serve. Agents before level 5 report none.
+    /// The work of its workers that serve.
     #[serde(skip)]
     pub work: BTreeMap<WorkerId, WorkerWorkView>,
     /// This controller's prompts that have no output yet, and were in no report of work.
     #[serde(skip)]
     pub unreported_prefills: HashMap<WorkerId, Vec<PendingPrefill>>,
-    /// How its workers get on with loading. Agents before level 5 do not report it.
+    /// How its workers get on with loading.
     #[serde(skip)]
     pub loading: BTreeMap<WorkerId, Extensible<LoadingStatus>>,
     /// Jobs of this controller that have not ended, by worker. Workers without any have no entry.

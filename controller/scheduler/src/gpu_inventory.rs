@@ -3,7 +3,6 @@
 //! available.
 
 use izar_common::health::gpu::{MAX_GPUS_PER_SERVER, UnhealthyGpuPolicy};
-use izar_common::wire::level;
 
 use crate::fleet::AgentView;
 
@@ -51,9 +50,9 @@ impl OfferedGpu<'_> {
     }
 }
 
-/// Whether a connected agent has yet to report what CUDA offers. An agent of the first release never reports it.
+/// Whether a connected agent has yet to report what CUDA offers.
 pub fn is_cuda_check_pending(view: &AgentView) -> bool {
-    view.level >= level::FEATURE_LEVEL_2 && view.cards.is_none()
+    view.cards.is_none()
 }
 
 /// Returns an agent's GPUs, sorted by CUDA index. `needs_cuda` is false for workers without our kernels.
@@ -61,22 +60,17 @@ pub fn offered_gpus(
     view: &AgentView,
     needs_cuda: bool,
 ) -> Result<Vec<OfferedGpu<'_>>, AgentWithoutGpuReason> {
-    let report = view
-        .report
-        .as_ref()
-        .filter(|_| !is_cuda_check_pending(view))
-        .ok_or(AgentWithoutGpuReason::Unchecked)?;
+    let (Some(report), Some(inventory)) = (&view.report, &view.cards) else {
+        return Err(AgentWithoutGpuReason::Unchecked);
+    };
     let health = &report.health;
-    let cuda_checks = view
-        .cards
-        .as_ref()
-        .map(|cuda_checks| &cuda_checks.cards[..]);
     let offered = |cuda_index: u16| {
         let nvml = health.by_cuda_index(cuda_index);
-        let cuda = cuda_checks.and_then(|gpus| gpus.get(usize::from(cuda_index))?.as_ref().ok());
+        let cuda_check = inventory.cards.get(usize::from(cuda_index));
+        let cuda = cuda_check.and_then(|check| check.as_ref().ok());
         let exists =
             nvml.is_some() || (health.gpus.is_empty() && u32::from(cuda_index) < report.gpus);
-        let is_offered = cuda.is_some() || (exists && (cuda_checks.is_none() || !needs_cuda));
+        let is_offered = cuda.is_some() || (exists && !needs_cuda);
         is_offered.then(|| OfferedGpu {
             cuda_index,
             name: cuda
@@ -95,11 +89,9 @@ pub fn offered_gpus(
     let gpus: Vec<OfferedGpu<'_>> = (0..MAX_GPUS_PER_SERVER as u16)
         .filter_map(offered)
         .collect();
-    match cuda_checks.and_then(<[_]>::first) {
+    match inventory.cards.first() {
         _ if !gpus.is_empty() => Ok(gpus),
-        Some(Err(reason))
-            if report.gpus > 0 || view.cards.as_ref().is_some_and(|gpus| gpus.has_driver) =>
-        {
+        Some(Err(reason)) if report.gpus > 0 || inventory.has_driver => {
             Err(AgentWithoutGpuReason::Unusable(reason.clone()))
         }
         _ => Err(AgentWithoutGpuReason::NoGpu),

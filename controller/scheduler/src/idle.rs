@@ -5,7 +5,6 @@
 
 use izar_common::health::{WorkerReport, WorkerState};
 use izar_common::id::DeploymentId;
-use izar_common::wire::level;
 use izar_state::ReplicatedConfig;
 
 use crate::fleet::{AgentView, FleetView, is_ready_and_idle};
@@ -32,10 +31,7 @@ pub fn idle_deployments(
         let idle_ms = u64::from(config.options_of(id).idle_after_s?) * 1000;
         let mut last_used_ms = None;
         for worker in active_worker_reports(config, fleet, id) {
-            // An agent of the first release does not report short jobs.
-            let (view, worker) = worker.filter(|(view, worker)| {
-                view.level >= level::FEATURE_LEVEL_2 && is_ready_and_idle(worker)
-            })?;
+            let (view, worker) = worker.filter(|(_, worker)| is_ready_and_idle(worker))?;
             last_used_ms = last_used_ms.max(Some(*view.last_used_ms.get(&worker.worker)?));
         }
         Some(now_ms.saturating_sub(last_used_ms?) >= idle_ms)
@@ -134,11 +130,7 @@ mod tests {
             options,
         };
         config.options.insert(row.deployment.clone(), row);
-        let mut fleet = fixture::fleet(&format!("a1 m.0 ready 0 0 0\na2 m.1 {second}"), 0);
-        fleet
-            .agents
-            .values_mut()
-            .for_each(|view| view.level = level::FEATURE_LEVEL_2);
+        let fleet = fixture::fleet(&format!("a1 m.0 ready 0 0 0\na2 m.1 {second}"), 0);
         (config, fleet)
     }
 
@@ -155,9 +147,6 @@ mod tests {
         let report = second.report.as_deref().cloned().unwrap();
         fleet.handle_report(&"a2".parse().unwrap(), report, 8_000);
         assert_eq!(sleeps(&fleet, [14_999, 15_000]), [false, true]);
-
-        fleet.agents.get_mut("a2").unwrap().level = level::FEATURE_LEVEL_1;
-        assert_eq!(sleeps(&fleet, [15_000, 99_000]), [false, false]);
     }
 
     #[test]

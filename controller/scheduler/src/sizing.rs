@@ -12,7 +12,6 @@ use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_common::wire::agent::{
     ComputeDevice, DEFAULT_KV_CACHE_BYTES, EngineOptions, KernelBackend, WeightQuantization,
 };
-use izar_common::wire::level;
 use izar_sizing::{CUDA_GRAPH_BATCH_SIZES, ModelFootprint};
 
 /// The maximum processes per worker: twice the device count of the largest common servers.
@@ -34,8 +33,6 @@ pub struct AutoSizingFlags {
     pub quant: bool,
     pub split: bool,
     pub cache: bool,
-    /// The sites' feature level, which limits the formats.
-    pub feature_level: u16,
 }
 
 /// Engine options that fit into the available memory.
@@ -71,7 +68,7 @@ fn candidate_options(
     auto: AutoSizingFlags,
 ) -> Vec<EngineOptions> {
     let quants = if auto.quant {
-        candidate_precisions(footprint, engine, auto.feature_level)
+        candidate_precisions(footprint, engine)
     } else {
         vec![engine.quant]
     };
@@ -263,11 +260,10 @@ pub fn best_precision(
 }
 
 /// The format of [`best_precision`], followed by each that needs less memory. Of a mixture of experts, only the routed
-/// experts go below 8 bits, if the sites' feature `level` has a format for that.
+/// experts go below 8 bits.
 pub fn candidate_precisions(
     footprint: &ModelFootprint,
     engine: &EngineOptions,
-    level: u16,
 ) -> Vec<WeightQuantization> {
     let weight_bytes = |quant| {
         footprint.weight_bytes(&EngineOptions {
@@ -278,7 +274,7 @@ pub fn candidate_precisions(
     let best = best_precision(Some(footprint), engine);
     // A few percent are not worth quantizing the weights again.
     let max_bytes = weight_bytes(best) / 10 * 9;
-    let smallest = if footprint.is_moe() && level >= level::FEATURE_LEVEL_3 {
+    let smallest = if footprint.is_moe() {
         WeightQuantization::Int4Experts
     } else {
         WeightQuantization::Int4

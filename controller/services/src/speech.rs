@@ -11,10 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use izar_cluster::agents::AgentConnectionPool;
 use izar_common::chat::{JobTask, TokenId};
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::level;
 use izar_documents::{audio, reader};
 use izar_formats::model::whisper::{
     AUDIO_CHUNK_SAMPLES, SAMPLE_RATE_HZ, WHISPER_ENCODER_POSITIONS,
@@ -48,7 +46,6 @@ const AUDIO_CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What all transcriptions share.
 pub struct Transcriber {
-    agents: AgentConnectionPool,
     inference: Arc<InferenceService>,
     models: Arc<ModelResolver>,
     budget: Arc<MemoryAndThreadBudget>,
@@ -114,7 +111,7 @@ pub struct TranscriptSegment {
     pub compression_ratio: f64,
     /// The model repeated itself at every temperature, and the repetition was cut. Words may be missing.
     pub is_looping: bool,
-    /// `None` if it is not wanted, or while an agent is too old to report it.
+    /// `None` if it is not wanted.
     pub confidence: Option<TranscriptConfidence>,
 }
 
@@ -134,9 +131,8 @@ struct TranscriptSegmentTokens<'a> {
 }
 
 impl Transcriber {
-    pub fn new(handles: &InferenceHandles, agents: AgentConnectionPool) -> Arc<Self> {
+    pub fn new(handles: &InferenceHandles) -> Arc<Self> {
         Arc::new(Self {
-            agents,
             inference: handles.inference.clone(),
             models: handles.models.clone(),
             budget: handles.budget.clone(),
@@ -361,8 +357,7 @@ impl TranscriptionSession {
         admitted.job_spec.sampling.seed = temperature.to_bits().into();
         admitted.job_spec.sampling.max_tokens =
             max_tokens.unwrap_or(self.model.context_len - self.prompt.len() as u32);
-        admitted.job_spec.sampling.logprobs =
-            (self.wants_confidence && self.agents_report_confidence()).then_some(1);
+        admitted.job_spec.sampling.logprobs = self.wants_confidence.then_some(1);
         let choice = self
             .transcriber
             .inference
@@ -382,16 +377,6 @@ impl TranscriptionSession {
             confidence,
             temperature,
         })
-    }
-
-    /// Whether all agents can report confidence. An older agent fails a job that asks for it. One that is not connected
-    /// may be back before the job is placed.
-    fn agents_report_confidence(&self) -> bool {
-        let fleet = self.transcriber.agents.fleet();
-        fleet
-            .agents
-            .values()
-            .all(|agent| agent.level >= level::FEATURE_LEVEL_2)
     }
 
     /// The text of some tokens, without the special ones.

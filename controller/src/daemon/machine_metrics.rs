@@ -12,7 +12,6 @@ use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_cluster::problems::ProblemRegistry;
 use izar_common::health::MachineStatus;
 use izar_common::tls::DaemonCertificates;
-use izar_common::wire::level;
 use izar_common::{disk, logging};
 use tokio::sync::watch;
 
@@ -82,9 +81,7 @@ pub fn register_alarms(
         MetricKind::Gauge,
         move |samples| {
             let all = agents.fleet().agents.into_iter();
-            for (agent, view) in
-                all.filter(|(_, view)| view.connected && view.level >= level::FEATURE_LEVEL_3)
-            {
+            for (agent, view) in all.filter(|(_, view)| view.connected) {
                 for (alarm, causes) in [
                     (ControllerAlarm::TaskFailing, &view.troubles.panics),
                     (ControllerAlarm::DataDamaged, &view.troubles.damage),
@@ -174,7 +171,7 @@ pub fn register_agents(metrics: &ControllerMetrics, agents: &AgentConnectionPool
     );
 }
 
-/// Adds the fall-backs of each worker. Agents that are too old to report them have no samples.
+/// Adds the fall-backs of each worker.
 pub fn register_fallbacks(metrics: &ControllerMetrics, agents: AgentConnectionPool) {
     let help = "Fast paths that a worker has replaced with slower kernels since it started.";
     metrics.register_labeled(
@@ -183,9 +180,7 @@ pub fn register_fallbacks(metrics: &ControllerMetrics, agents: AgentConnectionPo
         MetricKind::Gauge,
         move |samples| {
             let all = agents.fleet().agents.into_iter();
-            for (agent, view) in
-                all.filter(|(_, view)| view.connected && view.level >= level::FEATURE_LEVEL_2)
-            {
+            for (agent, view) in all.filter(|(_, view)| view.connected) {
                 for worker in view.workers() {
                     let labels = [
                         ("agent", agent.as_str()),

@@ -560,18 +560,15 @@ fn health() -> ServerGpuHealth {
     }
 }
 
-/// The format of level 3.
 fn int4_experts(frames: &mut Frames) {
     let engine = EngineOptions {
         quant: WeightQuantization::Int4Experts,
         ..engine()
     };
-    assert_eq!(engine.level(), izar_common::wire::level::FEATURE_LEVEL_3);
     let message = assignment_of(vec![worker_with(engine)]);
     frames.check("down", "int4-experts", &message);
 }
 
-/// The rounding of level 5.
 fn calibrated(frames: &mut Frames) {
     let engine = EngineOptions {
         quant: WeightQuantization::Int4Experts,
@@ -579,7 +576,6 @@ fn calibrated(frames: &mut Frames) {
         is_calibrated: true,
         ..engine()
     };
-    assert_eq!(engine.level(), izar_common::wire::level::FEATURE_LEVEL_5);
     let message = assignment_of(vec![worker_with(engine)]);
     frames.check("down", "calibrated", &message);
 }

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn an_idle_model_sleeps_and_a_request_through_any_controller_wakes_it() {
     let _machine = izar_tests::shared();
-    let mut site = site_at_level_2(3);
+    let mut site = started_site(3);
     site.start_agent("a1");
     let admin = site.admin(1);
     let key = admin.create_key(&[]).unwrap();

@@ -22,7 +22,7 @@ use izar_hub::HubModelRef;
 use izar_inference::sampling;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::sizing::{AutoSizingFlags, MAX_SPLIT_RANKS, best_precision};
-use izar_state::command::{Command, CommandRejection};
+use izar_state::command::Command;
 use izar_state::deployments::SamplingDefaults;
 use izar_state::deployments::options::ServingOptions;
 use izar_state::deployments::rollouts::RolloutStatus;
@@ -67,8 +67,8 @@ pub struct Deploy {
     max_context: Option<u32>,
     device: Option<ComputeDevice>,
     quant: Option<WeightQuantization>,
-    /// How a language model's weights are rounded to four bits. From feature level 5 on, a deployment that begins to
-    /// round is `calibrated` by default.
+    /// How a language model's weights are rounded to four bits. A deployment that begins to round is `calibrated` by
+    /// default.
     rounding: Option<WeightRounding>,
     activations: Option<ActivationPrecision>,
     kernels: Option<KernelBackend>,
@@ -208,9 +208,9 @@ pub async fn deploy(
     body: UnreadJsonBody<Deploy>,
 ) -> Result<Json<DeployResult>, Error> {
     let request = Deploy::read(&control, body).await?;
-    let (fleet, level) = prepare_deployment(&control, &request).await?;
+    let fleet = prepare_deployment(&control, &request).await?;
     let before = control.linearizable_config().await?;
-    let (desired, _) = build_deployment(&request, &before, &fleet, level)?;
+    let (desired, _) = build_deployment(&request, &before, &fleet)?;
     let new_options = request
         .options()
         .apply_to(&before.options_of(&desired.id))?;
@@ -218,7 +218,7 @@ pub async fn deploy(
     let after = preview::config_after(&control, &before, &desired, new_options);
 
     let Json(mut result) = control
-        .propose_deployment(|config| build_deployment(&request, config, &fleet, level))
+        .propose_deployment(|config| build_deployment(&request, config, &fleet))
         .await?;
     result.warnings = warnings::for_change(&before, &after, &fleet, &desired.id);
     let adapter_warning = control
@@ -227,7 +227,7 @@ pub async fn deploy(
         .state()
         .read(|state| warnings::for_adapters(state, &before, &desired));
     result.warnings.extend(adapter_warning);
-    let cpu_warning = free_gpus::warning(&request, &desired, &before, &fleet, level);
+    let cpu_warning = free_gpus::warning(&request, &desired, &before, &fleet);
     result.warnings.extend(cpu_warning);
     if is_retrying {
         let reset_rollout = before
@@ -263,25 +263,12 @@ fn is_retry(config: &ReplicatedConfig, desired: &Deployment, options: &ServingOp
         && *config.options_of(&desired.id) == *options
 }
 
-/// Makes the checks that have to wait for something. Returns the fleet to plan for, and the feature level.
-async fn prepare_deployment(
-    control: &ControlApi,
-    request: &Deploy,
-) -> Result<(FleetView, u16), Error> {
+/// Makes the checks that have to wait for something. Returns the fleet to plan for.
+async fn prepare_deployment(control: &ControlApi, request: &Deploy) -> Result<FleetView, Error> {
     for site in request.constraints.sites.iter().flatten() {
         control.check_site(site)?;
     }
-    let (level, site) = control
-        .deps
-        .raft
-        .state()
-        .read(|state| (state.shared_feature_level(), state.site().clone()));
-    // The options are a second command, which must not be refused after the first.
-    let requested_options = request.options().apply_to(&ServingOptions::default())?;
-    let needed = requested_options.level();
-    if requested_options != ServingOptions::default() && level < needed {
-        return Err(CommandRejection::Level { needed, level }.into());
-    }
+    let site = control.deps.raft.state().read(|state| state.site().clone());
     let config = control.linearizable_config().await?;
     let (id, model) = request.resolve_target(&config)?;
     let draft = draft::requested_model(request, &id, &config)?;
@@ -298,7 +285,7 @@ async fn prepare_deployment(
         // The servers here say nothing about those of the other site.
         fleet.agents.clear();
     }
-    Ok((fleet, level))
+    Ok(fleet)
 }
 
 fn changed_options(old: &ServingOptions, new: &ServingOptions) -> Vec<SettingChange> {
@@ -391,7 +378,6 @@ fn build_deployment(
     request: &Deploy,
     config: &ReplicatedConfig,
     fleet: &FleetView,
-    feature_level: u16,
 ) -> Result<(Deployment, Vec<String>), Error> {
     let (id, model) = request.resolve_target(config)?;
     let old = config.deployment_of_any_site(&id);
@@ -405,7 +391,7 @@ fn build_deployment(
     });
     let mut engine = build_engine_options(request, &base.engine, model)?;
     engine.external = external::choose_engine(request, &base.engine, model, fleet)?;
-    rounding::check_request(request.rounding, model, feature_level)?;
+    rounding::check_request(request.rounding, model)?;
     external::fill_defaults(
         request,
         old.map(|old| &old.engine),
@@ -413,7 +399,7 @@ fn build_deployment(
         fleet,
         &mut engine,
     )?;
-    engine.draft = draft::choose_method(request, old, model, &engine, config, feature_level)?;
+    engine.draft = draft::choose_method(request, old, model, &engine, config)?;
     let is_built_in = engine.external.is_none();
     let is_new = old.is_none_or(|old| old.engine.external.is_some());
     let is_auto = request.split == Some(ReplicaSplitSetting::Auto) && engine.device.is_cuda();
@@ -425,7 +411,6 @@ fn build_deployment(
             || (is_new && request.split.is_none() && engine.device == ComputeDevice::AnyCuda),
         cache: request.cache_bytes.is_none()
             && (is_new || old.is_some_and(|old| draft::resizes_kv_cache(old, &engine, fleet))),
-        feature_level,
     };
     if auto.quant {
         engine.quant = default_quant(model, &engine, fleet);
@@ -475,7 +460,6 @@ fn build_deployment(
         &mut deployment,
         config,
         fleet,
-        feature_level,
     ));
     if let Some(old) = old {
         let mut requested = deployment.clone();
@@ -611,7 +595,6 @@ fn build_constraints(
 #[cfg(test)]
 mod tests {
     use izar_common::clock::Hlc;
-    use izar_common::wire::level;
 
     use super::*;
     use crate::control::models::tests::config;
@@ -627,14 +610,9 @@ mod tests {
 
     fn deploy(json: &str, config: &ReplicatedConfig) -> Result<Deployment, String> {
         let order = parse_json::<Deploy>(json.as_bytes()).map_err(|e| e.to_string())?;
-        build_deployment(
-            &order,
-            config,
-            &FleetView::default(),
-            level::NEWEST_FEATURE_LEVEL,
-        )
-        .map(|(deployment, _)| deployment)
-        .map_err(|e| e.to_string())
+        build_deployment(&order, config, &FleetView::default())
+            .map(|(deployment, _)| deployment)
+            .map_err(|e| e.to_string())
     }
 
     #[test]

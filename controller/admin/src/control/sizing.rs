@@ -10,7 +10,6 @@ use axum::extract::{Path, Query, State};
 use izar_common::draft::DraftMethod;
 use izar_common::engines::ModelEngineKind;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
-use izar_common::wire::level;
 use izar_scheduler::disks::{DiskRequirement, ModelDiskSpace};
 use izar_scheduler::fleet::{AgentView, FleetView, UnknownFootprintReason};
 use izar_scheduler::gpu_inventory;
@@ -19,9 +18,7 @@ use izar_scheduler::sizing::hardware::ServerDeviceGroup;
 use izar_scheduler::sizing::report::{SizingReport, SizingReportOptions};
 use izar_scheduler::sizing::{self, AutoSizingFlags, FittedEngineOptions, advice};
 use izar_sizing::ModelFootprint;
-use izar_state::{
-    Deployment, MAX_DEPLOYMENT_REPLICAS, RegisteredModel, ReplicatedConfig, ReplicatedState,
-};
+use izar_state::{Deployment, MAX_DEPLOYMENT_REPLICAS, RegisteredModel, ReplicatedConfig};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -133,13 +130,6 @@ pub async fn plan(
         max_context,
         max_batch,
         uses_draft_layers: draft == Some(DraftMethod::Mtp),
-        feature_level: Some(
-            control
-                .deps
-                .raft
-                .state()
-                .read(ReplicatedState::shared_feature_level),
-        ),
     };
     let mut report = SizingReport::new(&footprint, hardware, inputs).map_err(Error::Invalid)?;
     let files = &model.manifest.files;
@@ -242,7 +232,7 @@ pub(super) fn choose_engine_options(
         let notes = [
             sizer.quantization_note(&choice),
             sizer.neighbouring_cache_note(&choice, auto),
-            sizer.format_note(&choice, auto.feature_level),
+            sizer.format_note(&choice),
             sizer.context_note(&choice),
             sizer.grown_cache_note(&choice, fitted_bytes),
         ];
@@ -480,17 +470,11 @@ impl DeploymentSizer<'_> {
     }
 
     /// A note for the operator if the quantization format does not suit the model.
-    fn format_note(&self, choice: &FittedEngineOptions, level: u16) -> Option<String> {
+    fn format_note(&self, choice: &FittedEngineOptions) -> Option<String> {
         match (choice.engine.quant, self.footprint.is_moe()) {
             (WeightQuantization::Int4, true) if !self.footprint.is_int4() => {
-                let when = if level < level::FEATURE_LEVEL_3 {
-                    ", and needs feature level 3 (see izar level)"
-                } else {
-                    ""
-                };
-                Some(format!(
-                    "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8{when}"
-                ))
+                let note = "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8";
+                Some(note.to_owned())
             }
             (WeightQuantization::Int4Experts, false) => {
                 Some("the model has no routed experts, so all its weights get 8 bits".to_owned())
@@ -572,7 +556,6 @@ pub(super) mod tests {
         quant: false,
         split: false,
         cache: true,
-        feature_level: level::NEWEST_FEATURE_LEVEL,
     };
 
     /// Makes the model of `config` a language model. Returns agents with this many GiB each.
@@ -607,7 +590,6 @@ pub(super) mod tests {
             })
         };
         let agent = fleet.agents.values_mut().next().unwrap();
-        agent.level = level::NEWEST_FEATURE_LEVEL;
         agent.cards = Some(CudaInventory {
             has_driver: true,
             cards: gpus.iter().map(gpu).collect(),

@@ -4,8 +4,7 @@ use izar_common::draft::DraftMethod;
 use izar_common::health::AssignmentGeneration;
 use izar_common::health::gpu::MAX_GPUS_PER_SERVER;
 use izar_common::id::NodeId;
-use izar_common::wire::agent::{AgentAssignment, EngineOptions, WeightQuantization, WorkerSpec};
-use izar_common::wire::level;
+use izar_common::wire::agent::{AgentAssignment, EngineOptions, WorkerSpec};
 use izar_scheduler::planner::MAX_WORKERS_PER_AGENT;
 use izar_state::ReplicatedConfig;
 use izar_state::deployments::repairs::OpenGpuRepair;
@@ -18,23 +17,17 @@ const MAX_MODEL_FILES_PER_ASSIGNMENT: usize = 8 * 1024;
 /// frame. An agent fetches files beyond this limit again when it needs them.
 const MAX_KEPT_MODEL_FILES_PER_ASSIGNMENT: usize = 128 * 1024;
 
-/// Returns the whole assignment of an agent, whose connection has this feature `level`.
+/// Returns the whole assignment of an agent.
 ///
 /// A plan that exceeds what a frame can carry is cut off at the limit, last workers first. The
 /// planner never makes such a plan.
-pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -> AgentAssignment {
+pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId) -> AgentAssignment {
     let mut files = 0;
     let placements = config
         .plan
         .workers
         .iter()
         .filter_map(|(worker, placement)| Some((worker, placement.for_agent(agent)?)));
-    // An older agent could not decode its assignment. The planner moves such a worker elsewhere.
-    let placements = placements.filter(|(_, placement)| {
-        let engine = &placement.engine;
-        (engine.quant != WeightQuantization::Int4Experts || level >= level::FEATURE_LEVEL_3)
-            && (!engine.is_calibrated || level >= level::FEATURE_LEVEL_5)
-    });
     let specs = placements.filter_map(|(worker, placement)| {
         let model = config.models.get(&placement.revision)?;
         Some(WorkerSpec {
@@ -43,9 +36,7 @@ pub fn build_assignment(config: &ReplicatedConfig, agent: &NodeId, level: u16) -
             revision: placement.revision,
             manifest: model.manifest.clone(),
             engine: EngineOptions {
-                // An agent of the first release gives the same answers without drafting.
-                draft: resolve_draft(config, &placement.engine)
-                    .filter(|_| level >= level::FEATURE_LEVEL_2),
+                draft: resolve_draft(config, &placement.engine),
                 ..placement.engine.clone()
             },
         })
@@ -104,11 +95,7 @@ mod tests {
 
     fn check(agent: &str, expected: &str) {
         let config = config("m 2, n 1", "m.0@a1 m.1@a2 n.0@a2 gone.0@a3!");
-        let assignment = build_assignment(
-            &config,
-            &agent.parse().unwrap(),
-            level::NEWEST_FEATURE_LEVEL,
-        );
+        let assignment = build_assignment(&config, &agent.parse().unwrap());
         let names: Vec<_> = assignment
             .workers
             .iter()
@@ -156,8 +143,7 @@ mod tests {
             };
             config.gpus.insert(gpu, record);
         }
-        let holds =
-            build_assignment(&config, &"a1".parse().unwrap(), level::NEWEST_FEATURE_LEVEL).holds;
+        let holds = build_assignment(&config, &"a1".parse().unwrap()).holds;
         assert_eq!(
             holds
                 .iter()
@@ -168,45 +154,15 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_of_the_first_release_runs_a_drafting_worker_without_its_draft() {
+    fn a_worker_gets_the_manifest_of_its_draft_model() {
         let mut config = config("m 1", "m.0@a1");
         let place = config.plan.workers.values_mut().next().unwrap();
         let revision = place.revision;
         let model = |manifest| Some(DraftMethod::Model { revision, manifest });
         place.engine.draft = model(None);
-        let draft = |level| {
-            let mut workers = build_assignment(&config, &"a1".parse().unwrap(), level).workers;
-            workers.remove(0).engine.draft
-        };
+        let workers = build_assignment(&config, &"a1".parse().unwrap()).workers;
         let manifest = config.models[&revision].manifest.clone();
-        assert_eq!(draft(level::FEATURE_LEVEL_2), model(Some(manifest.into())));
-        assert_eq!(draft(level::FEATURE_LEVEL_1), None);
-    }
-
-    #[test]
-    fn an_older_agent_gets_no_worker_in_a_format_that_it_cannot_decode() {
-        let mut config = config("m 1, n 1", "m.0@a1 n.0@a1");
-        let place = config.plan.workers.values_mut().next().unwrap();
-        place.engine.quant = WeightQuantization::Int4Experts;
-        let workers = |level| build_assignment(&config, &"a1".parse().unwrap(), level).workers;
-        assert_eq!(workers(level::FEATURE_LEVEL_3).len(), 2);
-        assert_eq!(
-            workers(level::FEATURE_LEVEL_2),
-            workers(level::FEATURE_LEVEL_3)[1..]
-        );
-    }
-
-    #[test]
-    fn an_older_agent_gets_no_calibrated_worker() {
-        let mut config = config("m 1, n 1", "m.0@a1 n.0@a1");
-        let place = config.plan.workers.values_mut().next().unwrap();
-        place.engine.is_calibrated = true;
-        let workers = |level| build_assignment(&config, &"a1".parse().unwrap(), level).workers;
-        assert!(workers(level::FEATURE_LEVEL_5)[0].engine.is_calibrated);
-        assert_eq!(
-            workers(level::FEATURE_LEVEL_4),
-            workers(level::FEATURE_LEVEL_5)[1..]
-        );
+        assert_eq!(workers[0].engine.draft, model(Some(manifest.into())));
     }
 
     #[test]

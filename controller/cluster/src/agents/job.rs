@@ -196,12 +196,7 @@ impl JobEventStream {
     }
 
     /// Sends the job, and the images that the agent lacks.
-    pub(super) async fn submit(
-        &mut self,
-        submit: &SubmitJob,
-        origin: Option<JobRequestIdentity>,
-        feature_level: u16,
-    ) {
+    pub(super) async fn submit(&mut self, submit: &SubmitJob, origin: Option<JobRequestIdentity>) {
         let Some((tx, rx)) = &mut self.streams else {
             return;
         };
@@ -209,10 +204,8 @@ impl JobEventStream {
         if let Some(origin) = &origin {
             tx.enqueue(origin);
             self.is_crash_watched = true;
-            if feature_level >= wire::level::FEATURE_LEVEL_5 {
-                let tokens = (self.decision.as_ref()).map_or(0, |why| why.chosen.cached_tokens);
-                tx.enqueue(&ExpectedCacheHit { tokens });
-            }
+            let tokens = (self.decision.as_ref()).map_or(0, |why| why.chosen.cached_tokens);
+            tx.enqueue(&ExpectedCacheHit { tokens });
         }
         // If a write fails, reading fails too, and returns the reason.
         if tx.flush().await.is_err() {

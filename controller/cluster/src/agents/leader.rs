@@ -10,7 +10,6 @@ use izar_common::events;
 use izar_common::health::gpu::GpuRepairOutcome;
 use izar_common::id::NodeId;
 use izar_common::tasks;
-use izar_common::wire::level;
 use izar_scheduler::planner::rollouts::{BlockedRolloutTracker, RolloutUpdate};
 use izar_scheduler::planner::{self, PlannerTimestamps};
 use izar_scheduler::{gpu_health, repairs};
@@ -56,12 +55,9 @@ pub(super) async fn run(shared: &AgentPoolShared) {
                 now_ms: wall_ms(),
                 leader_since_ms,
             };
-            let feature_level = shared.raft.state().read(|state| state.level());
-            let can_record = feature_level >= level::FEATURE_LEVEL_4;
             let (rollout_updates, new_plan);
             (rollout_monitor, rollout_updates, new_plan) = tasks::blocking(move || {
-                let rollout_updates = can_record
-                    .then(|| rollout_monitor.updates(&config, &fleet, times.now_ms, feature_level));
+                let rollout_updates = rollout_monitor.updates(&config, &fleet, times.now_ms);
                 (
                     rollout_monitor,
                     rollout_updates,
@@ -69,7 +65,7 @@ pub(super) async fn run(shared: &AgentPoolShared) {
                 )
             })
             .await;
-            record_rollouts(shared, rollout_updates.unwrap_or_default()).await;
+            record_rollouts(shared, rollout_updates).await;
             if let Some(plan) = new_plan {
                 propose_plan(shared, plan).await;
             }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::quic;
 use izar_common::wire::handshake::StreamKind;
@@ -10,7 +10,7 @@ use izar_common::wire::logs::{
     AgentSupportBundle, SupportBundleOptions, SupportBundleRequest, SupportBundleResponse,
     WorkerLogQuery, WorkerLogRequest, WorkerLogResponse,
 };
-use izar_common::wire::{Extensible, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage};
 
 use super::AgentConnectionPool;
 
@@ -25,7 +25,7 @@ impl AgentConnectionPool {
     ) -> anyhow::Result<Vec<String>> {
         let request = WorkerLogRequest(Extensible(WorkerLogQuery { worker }));
         let WorkerLogResponse(lines) = self
-            .request_diagnostics(agent, level::FEATURE_LEVEL_2, StreamKind::Logs, request)
+            .request_diagnostics(agent, StreamKind::Logs, request)
             .await?;
         Ok(lines)
     }
@@ -37,7 +37,7 @@ impl AgentConnectionPool {
     ) -> anyhow::Result<AgentSupportBundle> {
         let request = SupportBundleRequest(Extensible(options));
         let SupportBundleResponse(Extensible(bundle)) = self
-            .request_diagnostics(agent, level::FEATURE_LEVEL_4, StreamKind::Support, request)
+            .request_diagnostics(agent, StreamKind::Support, request)
             .await?;
         Ok(bundle)
     }
@@ -45,7 +45,6 @@ impl AgentConnectionPool {
     async fn request_diagnostics<A: WireMessage>(
         &self,
         agent: &NodeId,
-        min_level: u16,
         stream_kind: StreamKind,
         request: impl WireMessage,
     ) -> anyhow::Result<A> {
@@ -54,10 +53,6 @@ impl AgentConnectionPool {
             .registry
             .connection(agent)
             .context("the agent is disconnected; see its journal")?;
-        ensure!(
-            connection.level() >= min_level,
-            "the agent's version is too old; see its journal"
-        );
         let round_trip = async {
             let (mut tx, mut rx) = connection.open_bi(stream_kind).await?;
             tx.send(&request).await?;

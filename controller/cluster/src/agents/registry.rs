@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use izar_common::chat::{JobTask, WorkerJob};
+use izar_common::chat::WorkerJob;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::ServerGpuHealth;
 use izar_common::health::{AgentReport, WorkerReport};
@@ -23,7 +23,6 @@ use izar_common::wire::agent::{
 };
 use izar_common::wire::faults::{CrashSuspicionLevel, JobRequestIdentity, RequestRetryFingerprint};
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::level;
 use izar_common::wire::work::PendingPrefill;
 use izar_scheduler::capacity;
 use izar_scheduler::duplicates::DuplicateBatchLineAffinity;
@@ -597,21 +596,6 @@ async fn send_job(
         let reason = format!("the job has {tokens} tokens, the limit is {MAX_JOB_TOKENS}");
         return JobEventStream::refused(in_flight, reason);
     }
-    if !job.task.images().is_empty() && connection.level() < level::FEATURE_LEVEL_2 {
-        let reason = format!(
-            "agent {} is too old for images; restart it",
-            in_flight.agent
-        );
-        return JobEventStream::undelivered(in_flight, reason);
-    }
-    if matches!(&job.task, JobTask::Tune(tuning) if connection.level() < tuning.level()) {
-        let reason = format!(
-            "agent {} is too old for this order; upgrade it",
-            in_flight.agent
-        );
-        return JobEventStream::undelivered(in_flight, reason);
-    }
-    let origin = origin.filter(|_| connection.level() >= level::FEATURE_LEVEL_4);
     let stream_kind = if origin.is_some() {
         StreamKind::WatchedJob
     } else {
@@ -629,7 +613,7 @@ async fn send_job(
         job,
     };
     let mut stream = JobEventStream::running(in_flight, tx, rx);
-    stream.submit(&submit, origin, connection.level()).await;
+    stream.submit(&submit, origin).await;
     stream
 }
 

@@ -113,7 +113,7 @@ async fn run_session(
     let serving = async {
         tokio::select! {
             result = read_reports(shared, agent, connection, rx, &message_count) => result,
-            result = send_assignments(shared, agent, connection.level(), tx, &tripwire) => result,
+            result = send_assignments(shared, agent, tx, &tripwire) => result,
             reason = detect_failure(shared, agent, &message_count, &tripwire) => {
                 log::warn!(message_id = events::AGENT_LOST, agent:%, reason; "agent is given up");
                 shared.presumed_dead_count.fetch_add(1, Relaxed);
@@ -281,7 +281,6 @@ async fn detect_failure(
 async fn send_assignments(
     shared: &AgentPoolShared,
     agent: &NodeId,
-    level: u16,
     mut tx: StreamSender,
     tripwire: &AgentLivenessTripwire,
 ) -> Result<(), wire::Error> {
@@ -293,7 +292,7 @@ async fn send_assignments(
     tx.send(&ControllerToAgent::Revoked(revoked.iter().collect()))
         .await?;
     let mut sent_members_version = None;
-    send_controllers(shared, level, &mut sent_members_version, &mut tx).await?;
+    send_controllers(shared, &mut sent_members_version, &mut tx).await?;
     while shared.raft.read_index().await.is_err() {
         tokio::time::sleep(READ_INDEX_RETRY_BACKOFF).await;
     }
@@ -307,8 +306,8 @@ async fn send_assignments(
             tx.send(&ControllerToAgent::Revoked(revoked.iter().collect()))
                 .await?;
         }
-        send_controllers(shared, level, &mut sent_members_version, &mut tx).await?;
-        let assignment = build_assignment(&current, agent, level);
+        send_controllers(shared, &mut sent_members_version, &mut tx).await?;
+        let assignment = build_assignment(&current, agent);
         // The record of a GPU may change twice between two rounds. The agent must still learn that
         // there was a change.
         let last_gpu_record = current
@@ -335,7 +334,7 @@ async fn send_assignments(
                 // Raft has stopped; the session ends with the controller.
                 std::future::pending::<()>().await;
             },
-            Ok(()) = prune.changed(), if level >= wire::level::FEATURE_LEVEL_3 => {
+            Ok(()) = prune.changed() => {
                 let order = izar_scheduler::disks::prune_request(&config.borrow(), agent);
                 tx.send(&ControllerToAgent::Prune(wire::Extensible(order))).await?;
             }
@@ -343,17 +342,14 @@ async fn send_assignments(
     }
 }
 
-/// Sends the site's controllers, unless the agent is too old or has this version of the list.
+/// Sends the site's controllers, unless the agent has this version of the list.
 async fn send_controllers(
     shared: &AgentPoolShared,
-    level: u16,
     sent_version: &mut Option<u64>,
     tx: &mut StreamSender,
 ) -> Result<(), wire::Error> {
     let members = shared.raft.membership();
-    if level >= wire::level::FEATURE_LEVEL_2
-        && sent_version.replace(members.version) != Some(members.version)
-    {
+    if sent_version.replace(members.version) != Some(members.version) {
         let list = members.to_address_list(|member| member.address);
         tx.send(&ControllerToAgent::Controllers(wire::Extensible(list)))
             .await?;

@@ -10,12 +10,12 @@ use futures_util::future::join_all;
 use izar_common::clock::wall_ms;
 use izar_common::id::{NodeId, TurnId};
 use izar_common::quic;
+use izar_common::wire::Extensible;
 use izar_common::wire::computed_tokens::{
     ComputedTokensRequest, ComputedTokensResponse, GeneratedTokensQuery,
     MAX_GENERATED_TOKENS_QUERY_TURNS, TurnGeneratedTokenCounts,
 };
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{Extensible, level};
 use izar_scheduler::fleet::FleetView;
 use izar_state::ReplicatedConfig;
 use izar_state::command::Command;
@@ -53,9 +53,6 @@ pub(super) async fn run(shared: &AgentPoolShared) {
             continue;
         }
         let turns: Vec<_> = shared.raft.state().read(|state| {
-            if state.shared_feature_level() < level::FEATURE_LEVEL_4 {
-                return Vec::new();
-            }
             let closings = state.unsettled_turns().map(|(closing, _)| closing);
             final_closings = closings
                 .filter(|closing| final_closings.contains(closing))
@@ -132,9 +129,6 @@ async fn query_computed_tokens(
     turns: &[TurnId],
 ) -> Option<(NodeId, TurnGeneratedTokenCounts)> {
     let connection = shared.registry.connection(agent)?;
-    if connection.level() < level::FEATURE_LEVEL_4 {
-        return None;
-    }
     let round_trip = async {
         let (mut tx, mut rx) = connection.open_bi(StreamKind::Computed).await.ok()?;
         let turns = turns.to_vec();

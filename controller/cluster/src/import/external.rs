@@ -67,7 +67,7 @@ pub fn import_folder(
         name,
         ModelFormat::Safetensors,
         files,
-        &options.storable(bundle),
+        &bundle,
         shape,
         store,
     )

@@ -3,6 +3,7 @@
 
 mod vision;
 
+use izar_common::engines::ModelEngineKind;
 use serde_json::Value;
 
 use super::*;
@@ -561,7 +562,7 @@ fn an_encoder_is_imported_with_the_limit_of_its_texts() {
     let dir = tempfile::tempdir().unwrap();
     let store = blob::BlobStore::open(dir.path().join("blobs")).unwrap();
     let manifest = import(&folder, "tiny", &ModelImportOptions::default(), &store).unwrap();
-    assert!(manifest.is_encoder());
+    assert_eq!(manifest.engine(), ModelEngineKind::Encoder);
     // Its position table has 40 rows, its tokenizer truncates to 8 tokens, and neither counts.
     assert_eq!((manifest.context, manifest.vocabulary), (32, 128));
     let json = std::fs::read(store.path(&manifest.text.hash)).unwrap();
@@ -583,20 +584,17 @@ fn an_encoder_without_pooling_is_refused() {
 }
 
 #[test]
-fn the_prompt_format_of_an_early_v4_is_stored_from_level_5_on() {
+fn the_prompt_format_of_an_early_v4_is_stored() {
     let case = Case::of(&golden().with_file_name("deepseek-v4"));
     for engine in [None, Some("vllm")] {
-        for (level, format) in [(4, "v4"), (5, "v4-preview")] {
-            let options = ModelImportOptions {
-                engine: engine.map(str::to_owned),
-                feature_level: Some(level),
-                ..ModelImportOptions::default()
-            };
-            let folder = case.dir.path().join("model");
-            let manifest = import(&folder, "v4", &options, &case.store).unwrap();
-            let json = std::fs::read(case.store.path(&manifest.text.hash)).unwrap();
-            let bundle: Value = serde_json::from_slice(&json).unwrap();
-            assert_eq!(bundle["deepseek"], format, "{engine:?} at level {level}");
-        }
+        let options = ModelImportOptions {
+            engine: engine.map(str::to_owned),
+            ..ModelImportOptions::default()
+        };
+        let folder = case.dir.path().join("model");
+        let manifest = import(&folder, "v4", &options, &case.store).unwrap();
+        let json = std::fs::read(case.store.path(&manifest.text.hash)).unwrap();
+        let bundle: Value = serde_json::from_slice(&json).unwrap();
+        assert_eq!(bundle["deepseek"], "v4-preview", "{engine:?}");
     }
 }

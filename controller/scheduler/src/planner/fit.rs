@@ -8,9 +8,8 @@ use std::cmp::Reverse;
 
 use izar_common::engines::ModelEngineKind;
 use izar_common::id::{DeploymentId, Hash, NodeId};
-use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
+use izar_common::wire::agent::{ComputeDevice, EngineOptions};
 use izar_common::wire::external::MultiNodeGroup;
-use izar_common::wire::level;
 use izar_state::{Deployment, Standing, WorkerPlacement};
 
 use super::{MAX_WORKERS_PER_AGENT, PlacementPlanBuilder, matches_deployment};
@@ -99,10 +98,6 @@ pub enum AgentPlacementRejection {
     NoGpus(#[from] AgentWithoutGpuReason),
     #[error("{0}")]
     ExternalEngine(String),
-    #[error("is too old for the format {0}; upgrade it")]
-    UnsupportedFormat(WeightQuantization),
-    #[error("is too old for calibrated rounding; upgrade it, or use --rounding plain")]
-    UnsupportedRounding,
     #[error("has one already")]
     HasReplica,
     #[error("has {MAX_WORKERS_PER_AGENT} workers already")]
@@ -544,24 +539,16 @@ impl PlacementPlanBuilder<'_> {
     }
 }
 
-/// Whether an agent has the labels and knows the format and the rounding that a deployment requires.
-/// Without a report, assume that it does.
+/// Whether an agent has the labels that a deployment requires. Without a report, assume that it does.
 pub(super) fn check_constraints(
     fleet: &FleetView,
     agent: &NodeId,
     deployment: &Deployment,
 ) -> Result<(), AgentPlacementRejection> {
     let view = fleet.agents.get(agent);
-    let Some((view, report)) = view.and_then(|view| Some((view, view.report.as_ref()?))) else {
+    let Some(report) = view.and_then(|view| view.report.as_ref()) else {
         return Ok(());
     };
-    let quant = deployment.engine.quant;
-    if quant == WeightQuantization::Int4Experts && view.level < level::FEATURE_LEVEL_3 {
-        return Err(AgentPlacementRejection::UnsupportedFormat(quant));
-    }
-    if deployment.engine.is_calibrated && view.level < level::FEATURE_LEVEL_5 {
-        return Err(AgentPlacementRejection::UnsupportedRounding);
-    }
     let mut labels = deployment.constraints.labels.iter();
     match labels.find(|(key, value)| report.labels.get(*key) != Some(value)) {
         Some((key, value)) => Err(AgentPlacementRejection::MissingLabel {

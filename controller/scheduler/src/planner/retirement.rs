@@ -4,11 +4,8 @@
 //! external engine. Only two things cut it: a limit that an operator gave for a drain, and [`WORKER_RETIRING_TIMEOUT_MS`] if a
 //! missing replica needs the worker's room. There is no timer for progress here, because the controllers and the agent
 //! already end an answer that stops advancing.
-//!
-//! Agents before level 5 do not report their answers, so their workers always stop at the timeouts.
 
 use izar_common::id::{NodeId, WorkerId};
-use izar_common::wire::level;
 use izar_state::{Deployment, ReplicatedConfig, Standing, WorkerPlacement};
 
 use super::{
@@ -71,19 +68,15 @@ impl PlacementPlanBuilder<'_> {
             return true;
         }
 
-        let reports_work = view.level >= level::FEATURE_LEVEL_5;
-        let has_peer = self.has_ready_peer(placement);
         let timeout_ms = match self.drain_within_ms(placement) {
-            Some(limit_ms) if limit_ms < Standing::MAX_WITHIN_MS && (has_peer || reports_work) => {
-                return age_ms >= limit_ms;
-            }
-            Some(_) if has_peer => DRAIN_GRACE_MS,
+            Some(limit_ms) if limit_ms < Standing::MAX_WITHIN_MS => return age_ms >= limit_ms,
+            Some(_) if self.has_ready_peer(placement) => DRAIN_GRACE_MS,
             _ => WORKER_RETIRING_TIMEOUT_MS,
         };
         // An agent that has just connected reports its work a moment after its workers.
         let is_awaited = self
             .count_immovable(id, placement)
-            .map_or(reports_work, |count| count > 0);
+            .is_none_or(|count| count > 0);
         if is_awaited {
             age_ms >= WORKER_RETIRING_TIMEOUT_MS && self.is_room_needed(placement)
         } else {

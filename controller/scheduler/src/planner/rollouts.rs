@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use izar_common::health::WorkerState;
 use izar_common::id::{DeploymentId, WorkerId};
+use izar_common::wire::Extensible;
 use izar_common::wire::loading::LoadingStatus;
-use izar_common::wire::{Extensible, level};
 use izar_state::deployments::rollouts::{RolloutFailure, RolloutStatus};
 use izar_state::{Deployment, ReplicatedConfig};
 
@@ -48,13 +48,12 @@ pub struct BlockedRolloutTracker {
 }
 
 impl BlockedRolloutTracker {
-    /// Returns the rollout records that should change, with only the fields that the site's feature level allows.
+    /// Returns the rollout records that should change.
     pub fn updates(
         &mut self,
         config: &ReplicatedConfig,
         fleet: &FleetView,
         now_ms: u64,
-        feature_level: u16,
     ) -> Vec<RolloutUpdate> {
         let builder = PlacementPlanBuilder::without_clock(config, fleet);
         let previously_blocked = std::mem::take(&mut self.blocked_since_ms);
@@ -67,7 +66,7 @@ impl BlockedRolloutTracker {
                 now_ms - since_ms >= BLOCKED_ROLLOUT_TIMEOUT_MS
             };
             let saved = config.saved_deployment(running);
-            let rollout = builder.evaluate_rollout(saved, feature_level, is_blocked_too_long)?;
+            let rollout = builder.evaluate_rollout(saved, is_blocked_too_long)?;
             Some((id.clone(), Some(rollout)))
         });
         let removed = config
@@ -115,15 +114,12 @@ impl PlacementPlanBuilder<'_> {
     fn evaluate_rollout(
         &self,
         saved: &Deployment,
-        feature_level: u16,
         is_blocked_too_long: impl FnOnce() -> bool,
     ) -> Option<RolloutStatus> {
         let rollout = self.config.rollouts.get(&saved.id);
         let known_failure = self.config.failed_change(&saved.id);
         let new_workers = self.workers_with_settings(saved);
-        let load_ms = self
-            .longest_load_ms(&new_workers)
-            .filter(|_| feature_level >= level::FEATURE_LEVEL_5);
+        let load_ms = self.longest_load_ms(&new_workers);
         if let Some(rollout) = rollout {
             if rollout.failure.is_some() && known_failure.is_none() {
                 return Some(rollout.without_failure());

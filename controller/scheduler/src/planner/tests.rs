@@ -5,6 +5,7 @@ mod gpus;
 mod retirement;
 
 use izar_common::id::Hash;
+use izar_common::wire::agent::CudaInventory;
 
 use super::*;
 use crate::fixture::{config, empty_report, fleet, gpu};
@@ -53,6 +54,9 @@ fn agents(names: &str) -> FleetView {
         };
         fleet.connect(&id, seen);
         fleet.handle_report(&id, empty_report(), seen);
+        // The echo model needs no CUDA, but it is placed on a GPU only once the agent has checked.
+        let inventory = CudaInventory::unusable("no driver".into());
+        fleet.agents.get_mut(&id).unwrap().cards = Some(inventory);
         if name.starts_with(['-', '~']) {
             fleet.disconnect(&id);
         }
@@ -143,7 +147,11 @@ fn a_retired_worker_ends_when_it_is_idle_and_every_controller_knows() {
     let at = |age_ms: u64, said: &str| {
         let mut config = config("m 1", "m.0@a1 m.1@a2!");
         config.plan.workers.get_mut("m.1").unwrap().retiring_ms = Some(NOW - age_ms);
-        next(&config, &fleet(said, NOW), TIMES)
+        let mut fleet = fleet(said, NOW);
+        // A worker that has not reported its work is awaited.
+        let work = &mut fleet.agents.get_mut("a2").unwrap().work;
+        work.insert("m.1".parse().unwrap(), Default::default());
+        next(&config, &fleet, TIMES)
     };
     let idle = "a1 m.0 ready 0 0 0\na2 m.1 ready 0 0 0";
     let busy = "a1 m.0 ready 0 0 0\na2 m.1 ready 1 0 0";
@@ -312,11 +320,6 @@ fn a_draining_agent_keeps_its_workers_until_others_replace_them() {
         drained("m.0@a1! m.1@a2", &said("ready"), 5_000),
         "m.1@a2",
         "its job moves"
-    );
-    assert_eq!(
-        drained("m.0@a1! m.1@a2", &said("backoff"), 5_000),
-        "same",
-        "its job cannot move"
     );
 }
 

@@ -6,7 +6,6 @@ mod rollouts;
 use izar_common::id::{NodeId, WorkerId};
 use izar_common::wire::Extensible;
 use izar_common::wire::external::ExternalEngineOffers;
-use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
 use izar_common::wire::loading::LoadingStatus;
 use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};
@@ -141,9 +140,7 @@ impl Site {
             self.now_ms += 1000;
             self.report();
             let config = self.state.config_snapshot();
-            let updates =
-                self.judge
-                    .updates(&config, &self.fleet, self.now_ms, NEWEST_FEATURE_LEVEL);
+            let updates = self.judge.updates(&config, &self.fleet, self.now_ms);
             for (id, rollout) in updates {
                 self.apply(Command::set_rollout(id, rollout));
             }

@@ -3,7 +3,6 @@
 use izar_common::draft::DraftMethod;
 use izar_common::prefix::PREFIX_BLOCK_TOKENS;
 use izar_common::wire::agent::{ComputeDevice, EngineOptions, WeightQuantization};
-use izar_common::wire::level;
 use izar_sizing::ModelFootprint;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -84,8 +83,6 @@ pub struct SizingReportOptions {
     pub max_batch: Option<u32>,
     /// Whether the checkpoint's draft layers are loaded. A draft model is part of the footprint.
     pub uses_draft_layers: bool,
-    /// The sites' feature level, if it is known.
-    pub feature_level: Option<u16>,
 }
 
 impl SizingReport {
@@ -118,7 +115,6 @@ impl SizingReport {
             quant: inputs.quant.is_none(),
             split: true,
             cache: true,
-            feature_level: inputs.feature_level.unwrap_or(level::NEWEST_FEATURE_LEVEL),
         };
         let is_batch_auto = inputs.max_batch.is_none();
         let size_one = |hardware| {
@@ -209,7 +205,7 @@ fn size_server(
             cache_tokens,
             adapter_bytes: footprint.adapter_bytes(&engine),
             calibration_bytes: footprint.calibration_bytes(&EngineOptions {
-                is_calibrated: auto.feature_level >= level::FEATURE_LEVEL_5,
+                is_calibrated: true,
                 ..engine.clone()
             }),
             ngram_table_bytes,
@@ -220,7 +216,7 @@ fn size_server(
         }
     };
     let quants = if auto.quant {
-        candidate_precisions(footprint, &engine, auto.feature_level)
+        candidate_precisions(footprint, &engine)
     } else {
         vec![engine.quant]
     };

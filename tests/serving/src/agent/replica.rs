@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use izar_agent::backoff::ExponentialBackoff;
 use izar_agent::worker::WorkerJobTable;
 use izar_agent::worker::crashes::WorkerExitCause;
 use izar_agent::worker::diagnosis::WorkerDiagnosisAction;
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::health::{WorkerLoad, WorkerReport, WorkerState};
 use izar_common::id::NumericsId;
 use izar_common::wire::agent::WorkerSpec;

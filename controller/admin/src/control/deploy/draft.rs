@@ -5,7 +5,6 @@ use std::time::Duration;
 use izar_common::draft::DraftMethod;
 use izar_common::id::DeploymentId;
 use izar_common::wire::agent::EngineOptions;
-use izar_common::wire::level;
 use izar_scheduler::fleet::{FleetView, UnknownFootprintReason};
 use izar_scheduler::sizing::host_cache_bytes;
 use izar_state::{Deployment, RegisteredModel, ReplicatedConfig};
@@ -21,21 +20,19 @@ use crate::control::models::find_model;
 const TOKENIZER_LOAD_TIMEOUT: Duration = Duration::from_secs(8);
 const TOKENIZER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The draft method after the request. `engine` has the request's other options, and `level` is the sites' feature
-/// level.
+/// The draft method after the request. `engine` has the request's other options.
 pub fn choose_method(
     request: &Deploy,
     old: Option<&Deployment>,
     model: &RegisteredModel,
     engine: &EngineOptions,
     config: &ReplicatedConfig,
-    level: u16,
 ) -> Result<Option<DraftMethod>, Error> {
     let capabilities = model.manifest.engine().capabilities();
     let can_draft = capabilities.drafts && engine.external.is_none();
     let draft = match (request.draft.as_deref(), old) {
         (Some(word), _) => parse_method(word, config)?,
-        (None, None) => (level >= level::FEATURE_LEVEL_2).then_some(DraftMethod::Ngram),
+        (None, None) => Some(DraftMethod::Ngram),
         (None, Some(old)) => old.engine.draft.clone(),
     };
     match draft {

@@ -4,7 +4,6 @@
 //! planner of a real deployment, so the flags in the warning are ones that work.
 
 use izar_common::wire::agent::{ComputeDevice, EngineOptions};
-use izar_common::wire::level::FEATURE_LEVEL_2;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::planner::{self, PlacementFeasibility};
 use izar_state::{Deployment, ReplicatedConfig};
@@ -17,14 +16,12 @@ pub fn warning(
     desired: &Deployment,
     before: &ReplicatedConfig,
     fleet: &FleetView,
-    level: u16,
 ) -> Option<String> {
     let id = &desired.id;
     let is_on_cpu_by_default = request.device.is_none()
         && before.deployment_of_any_site(id).is_none()
         && desired.engine.external.is_none();
-    // Below this level, the planner cannot choose GPUs.
-    if !is_on_cpu_by_default || desired.replicas == 0 || level < FEATURE_LEVEL_2 {
+    if !is_on_cpu_by_default || desired.replicas == 0 {
         return None;
     }
 
@@ -32,7 +29,7 @@ pub fn warning(
         device: Some(ComputeDevice::AnyCuda),
         ..request.clone()
     };
-    let (on_gpus, _) = build_deployment(&gpu_request, before, fleet, level).ok()?;
+    let (on_gpus, _) = build_deployment(&gpu_request, before, fleet).ok()?;
     let mut after = before.clone();
     after.deployments.insert(id.clone(), on_gpus.clone());
     if planner::predict_placement(&after, fleet, &on_gpus) != PlacementFeasibility::Placed {
@@ -68,7 +65,6 @@ pub fn warning(
 
 #[cfg(test)]
 mod tests {
-    use izar_common::wire::level::NEWEST_FEATURE_LEVEL;
     use izar_scheduler::fixture;
     use serde_json::{Value, json};
 
@@ -96,10 +92,8 @@ mod tests {
             body["model"] = "qwen".into();
             body["name"] = "chat".into();
             let request: Deploy = parse_json(body.to_string().as_bytes()).unwrap();
-            let level = NEWEST_FEATURE_LEVEL;
-            let (desired, _) =
-                build_deployment(&request, &self.config, &self.fleet, level).unwrap();
-            let said = warning(&request, &desired, &self.config, &self.fleet, level);
+            let (desired, _) = build_deployment(&request, &self.config, &self.fleet).unwrap();
+            let said = warning(&request, &desired, &self.config, &self.fleet);
             let engine = desired.engine.clone();
             self.config.deployments.insert(desired.id.clone(), desired);
             (engine, said)

@@ -28,9 +28,9 @@ pub async fn plan(
     body: UnreadJsonBody<Deploy>,
 ) -> Result<Json<DeploymentPlan>, Error> {
     let request = Deploy::read(&control, body).await?;
-    let (fleet, level) = prepare_deployment(&control, &request).await?;
+    let fleet = prepare_deployment(&control, &request).await?;
     let config = control.linearizable_config().await?;
-    let (deployment, notes) = build_deployment(&request, &config, &fleet, level)?;
+    let (deployment, notes) = build_deployment(&request, &config, &fleet)?;
     config.check_deployable(&deployment)?;
 
     let old = config.deployment_of_any_site(&deployment.id);
@@ -64,13 +64,7 @@ pub async fn plan(
         Some(PlacementFeasibility::Placed) => Some(true),
     };
     let mut warnings = warnings::for_change(&config, &after, &fleet, &deployment.id);
-    warnings.extend(free_gpus::warning(
-        &request,
-        &deployment,
-        &config,
-        &fleet,
-        level,
-    ));
+    warnings.extend(free_gpus::warning(&request, &deployment, &config, &fleet));
     Ok(Json(DeploymentPlan {
         fits,
         least_bytes: footprint.map(|footprint| least_bytes(&footprint, engine)),

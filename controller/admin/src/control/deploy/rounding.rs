@@ -5,32 +5,23 @@
 
 use izar_common::engines::ModelEngineKind;
 use izar_common::wire::agent::WeightRounding;
-use izar_common::wire::level;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::planner::{self, PlacementFeasibility};
-use izar_state::command::CommandRejection;
 use izar_state::{Deployment, RegisteredModel, ReplicatedConfig};
 
 use crate::control::error::Error;
 use crate::describe;
 
-/// Refuses a rounding that the model or the sites' feature `level` does not allow.
+/// Refuses a rounding that the model does not allow.
 pub fn check_request(
     requested: Option<WeightRounding>,
     model: &RegisteredModel,
-    level: u16,
 ) -> Result<(), Error> {
-    if requested != Some(WeightRounding::Calibrated) {
-        return Ok(());
-    }
-    if model.manifest.engine() != ModelEngineKind::Decoder {
+    let is_language_model = model.manifest.engine() == ModelEngineKind::Decoder;
+    if requested == Some(WeightRounding::Calibrated) && !is_language_model {
         return Err(Error::Invalid(
             "rounding: only language models on Izar's own engine can be calibrated".into(),
         ));
-    }
-    let needed = level::FEATURE_LEVEL_5;
-    if level < needed {
-        return Err(CommandRejection::Level { needed, level }.into());
     }
     Ok(())
 }
@@ -41,7 +32,6 @@ pub fn choose(
     deployment: &mut Deployment,
     config: &ReplicatedConfig,
     fleet: &FleetView,
-    level: u16,
 ) -> Option<String> {
     let old = config.deployment_of_any_site(&deployment.id);
     let was_calibrated = old.is_some_and(|old| old.engine.is_calibrated);
@@ -62,16 +52,15 @@ pub fn choose(
         old.and_then(|old| describe::rounding(old, config, fleet))
     };
     match requested.or(saved) {
-        None if level >= level::FEATURE_LEVEL_5 => calibrate_if_placed(deployment, config, fleet),
-        rounding => {
-            deployment.engine.is_calibrated = rounding == Some(WeightRounding::Calibrated);
+        None => calibrate_if_placed(deployment, config, fleet),
+        Some(rounding) => {
+            deployment.engine.is_calibrated = rounding == WeightRounding::Calibrated;
             None
         }
     }
 }
 
-/// Turns calibration on, unless that alone would leave a replica without a place: it needs host memory, and agents
-/// that know it.
+/// Turns calibration on, unless that alone would leave a replica without a place: it needs host memory.
 fn calibrate_if_placed(
     deployment: &mut Deployment,
     config: &ReplicatedConfig,
@@ -119,12 +108,11 @@ mod tests {
     struct Site {
         config: ReplicatedConfig,
         fleet: FleetView,
-        level: u16,
         notes: Vec<String>,
     }
 
     impl Site {
-        fn new(level: u16) -> Self {
+        fn new() -> Self {
             let mut config = config(&[("m", 1), ("next", 2), ("awq", 3), ("echo", 4), ("awq", 5)]);
             let mut fleet = FleetView::default();
             for model in config.models.values_mut() {
@@ -143,7 +131,6 @@ mod tests {
             Self {
                 config,
                 fleet,
-                level,
                 notes: Vec::new(),
             }
         }
@@ -152,8 +139,7 @@ mod tests {
         fn try_deploy(&mut self, model: &str, more: &str) -> Result<Option<WeightRounding>, Error> {
             let json = format!(r#"{{"name":"prod","model":"{model}"{more}}}"#);
             let request = parse_json::<Deploy>(json.as_bytes()).unwrap();
-            let (deployment, notes) =
-                build_deployment(&request, &self.config, &self.fleet, self.level)?;
+            let (deployment, notes) = build_deployment(&request, &self.config, &self.fleet)?;
             let shown = describe::deployment(&deployment, &self.config, &self.fleet).rounding;
             self.notes = notes;
             let id = deployment.id.clone();
@@ -172,9 +158,9 @@ mod tests {
 
     #[test]
     fn a_deployment_that_begins_to_round_is_calibrated() {
-        let mut site = Site::new(level::FEATURE_LEVEL_5);
+        let mut site = Site::new();
         assert_eq!(site.deploy("m", r#","quant":"int4""#), CALIBRATED);
-        assert_eq!(site.saved().engine.level(), level::FEATURE_LEVEL_5);
+        assert!(site.saved().engine.is_calibrated);
         assert_eq!(site.deploy("next", r#","max_batch":4"#), CALIBRATED);
 
         let four_bits = site.saved();
@@ -190,13 +176,10 @@ mod tests {
 
     #[test]
     fn a_plain_deployment_stays_so_until_the_operator_switches() {
-        let mut site = Site::new(level::FEATURE_LEVEL_4);
-        assert_eq!(site.deploy("m", r#","quant":"int4""#), PLAIN);
-        let refused = site.try_deploy("m", r#","rounding":"calibrated""#);
-        let refused = refused.unwrap_err().to_string();
-        assert!(refused.contains("needs feature level 5"), "{refused}");
+        let mut site = Site::new();
+        let options = r#","quant":"int4","rounding":"plain""#;
+        assert_eq!(site.deploy("m", options), PLAIN);
 
-        site.level = level::FEATURE_LEVEL_5;
         let saved = site.saved();
         assert_eq!(site.deploy("m", r#","quant":"int4""#), PLAIN);
         assert_eq!(site.saved(), saved);
@@ -216,7 +199,7 @@ mod tests {
 
     #[test]
     fn repeating_a_rounding_without_effect_deploys_the_newest_revision() {
-        let mut site = Site::new(level::FEATURE_LEVEL_5);
+        let mut site = Site::new();
         let mut models = site.config.models.values();
         let first = models
             .find(|model| model.registered.ms() == 3)
@@ -230,7 +213,7 @@ mod tests {
 
     #[test]
     fn weights_that_keep_their_bits_have_no_rounding() {
-        let mut site = Site::new(level::FEATURE_LEVEL_5);
+        let mut site = Site::new();
         assert_eq!(site.deploy("awq", r#","rounding":"calibrated""#), None);
         assert!(!site.saved().engine.is_calibrated);
         assert!(site.notes.iter().any(|note| note.contains("no effect")));

@@ -9,11 +9,11 @@ use futures_util::{FutureExt, StreamExt};
 use izar_common::chat::JobEvent;
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::quic::{self, PeerConnection};
+use izar_common::wire::Extensible;
 use izar_common::wire::faults::{
     RequestRetryFingerprint, WorkerCrash, WorkerFaultCommand, WorkerFaultReport,
 };
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{Extensible, level};
 use izar_common::{clock, probe};
 use izar_scheduler::capacity;
 use izar_scheduler::fleet::AgentView;
@@ -170,7 +170,6 @@ impl AgentRegistry {
     /// A remedy that is lost is ordered again while its cause lasts.
     async fn send_remedy(&self, agent: NodeId, remedy: WorkerFaultCommand) {
         if let Some(connection) = self.connection(&agent)
-            && connection.level() >= level::FEATURE_LEVEL_4
             && let Ok((mut tx, _)) = connection.open_bi(StreamKind::Remedy).await
             && tx.send(&remedy).await.is_ok()
         {

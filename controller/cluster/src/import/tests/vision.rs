@@ -1,7 +1,5 @@
 //! Imports checkpoints that read images, and those that lack a part of what that needs.
 
-use izar_common::wire::level;
-
 use super::*;
 
 fn case() -> Case {
@@ -25,7 +23,7 @@ fn rename(case: &Case, from: &str) {
 }
 
 #[test]
-fn a_model_with_vision_needs_the_second_level_with_any_engine() {
+fn a_model_with_vision_keeps_its_processor_with_any_engine() {
     let case = case();
     for (engine, architecture) in [
         (None, "idefics3-vision"),
@@ -37,7 +35,6 @@ fn a_model_with_vision_needs_the_second_level_with_any_engine() {
         };
         let manifest = import(&case.file(""), "tiny", &options, &case.store).unwrap();
         assert_eq!(manifest.architecture, architecture);
-        assert_eq!(manifest.level(), level::FEATURE_LEVEL_2);
         assert!(has_processor(&case, &manifest));
     }
 }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use izar_common::health::AgentReport;
 use izar_common::health::gpu::{GpuState, GpuStatus};
 use izar_common::manifest::{ManifestFileEntry, ModelFormat};
+use izar_common::wire::Extensible;
 use izar_common::wire::agent::{
     CudaDeviceDescription, CudaInventory, KernelBackend, ModelDiskUsage, WeightQuantization,
 };
 use izar_common::wire::external::{self, ExternalEngineOffer, ExternalEngineSpec};
-use izar_common::wire::{Extensible, level};
 use izar_sizing::ModelFootprint;
 
 use super::*;
@@ -58,7 +58,6 @@ impl Cluster {
             };
             let agent = AgentView {
                 connected: true,
-                level: level::FEATURE_LEVEL_2,
                 report: Some(report.into()),
                 cards: Some(gpus),
                 ..AgentView::default()
@@ -142,7 +141,6 @@ impl Cluster {
             quant: true,
             split: true,
             cache: true,
-            feature_level: level::NEWEST_FEATURE_LEVEL,
         };
         let choice = sizing::choose_options(footprint, &deployment.engine, auto, |engine| {
             let wanted = Deployment {
@@ -247,8 +245,6 @@ fn no_worker_goes_where_cuda_does_not_work() {
             ["", ""],
             "its answer is awaited"
         );
-        cluster.a1().level = level::FEATURE_LEVEL_1;
-        assert_eq!(cluster.settle(), "a1:0", "an older agent never answers");
     }
 }
 
@@ -366,38 +362,20 @@ fn a_split_is_even_if_all_ranks_get_equally_many_heads_and_experts() {
 }
 
 #[test]
-fn only_agents_that_know_a_format_get_its_workers() {
-    let mut cluster = Cluster::new(1, &[&[80], &[80]]);
-    cluster.engine().quant = WeightQuantization::Int4Experts;
-    let why = cluster.blocked();
-    assert!(why.contains("too old for the format int4-experts"), "{why}");
-    cluster.a1().level = level::FEATURE_LEVEL_3;
-    assert_eq!(cluster.settle(), "a1:0");
-
-    cluster.a1().level = level::FEATURE_LEVEL_2;
-    cluster.fleet.agents.get_mut("a2").unwrap().level = level::FEATURE_LEVEL_3;
-    assert_eq!(cluster.settle(), "a2:0", "a1 was rolled back");
-}
-
-#[test]
-fn a_mixture_keeps_8_bits_outside_of_routed_experts_from_level_3_on() {
+fn a_mixture_keeps_8_bits_outside_of_routed_experts() {
     let mixture = r#"{"model_type": "qwen3_moe", "hidden_size": 2048, "intermediate_size": 6144, "num_hidden_layers": 48,
         "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "vocab_size": 151936, "num_experts": 128,
         "num_experts_per_tok": 8, "moe_intermediate_size": 768, "max_position_embeddings": 40960}"#;
-    let smallest = |config: &str, level| {
+    let smallest = |config: &str| {
         let footprint = ModelFootprint::from_json("config.json", config.as_bytes()).unwrap();
-        sizing::candidate_precisions(&footprint, &EngineOptions::default(), level)
+        sizing::candidate_precisions(&footprint, &EngineOptions::default())
     };
     assert_eq!(
-        smallest(mixture, level::FEATURE_LEVEL_3),
+        smallest(mixture),
         [WeightQuantization::Int8, WeightQuantization::Int4Experts]
     );
     assert_eq!(
-        smallest(mixture, level::FEATURE_LEVEL_2),
-        [WeightQuantization::Int8, WeightQuantization::Int4]
-    );
-    assert_eq!(
-        smallest(MODEL, level::FEATURE_LEVEL_3),
+        smallest(MODEL),
         [WeightQuantization::Int8, WeightQuantization::Int4]
     );
 }
@@ -495,16 +473,11 @@ fn a_cache_that_is_too_large_for_a_gpu_is_named() {
 }
 
 #[test]
-fn calibrating_needs_a_new_agent_and_host_memory_also_for_a_gpu() {
+fn calibrating_needs_host_memory_also_for_a_gpu() {
     let mut cluster = Cluster::new(1, &[&[80]]);
     cluster.engine().quant = WeightQuantization::Int4;
     cluster.engine().is_calibrated = true;
     cluster.report().memory_bytes = GIB;
-    cluster.a1().level = level::FEATURE_LEVEL_4;
-    let why = cluster.blocked();
-    assert!(why.contains("too old for calibrated rounding"), "{why}");
-
-    cluster.a1().level = level::FEATURE_LEVEL_5;
     let why = cluster.blocked();
     assert!(why.contains("921 MiB of free memory"), "{why}");
 

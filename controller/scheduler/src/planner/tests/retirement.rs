@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use izar_common::wire::external::{ExternalEngineKind, ExternalEngineSpec};
-use izar_common::wire::level;
 use izar_common::wire::work::WorkerWork;
 
 use super::*;
@@ -26,7 +25,6 @@ impl Site {
         let fleet = fleet(&reports.join("\n"), 0);
 
         let mut site = Self { config, fleet };
-        site.agent().level = level::FEATURE_LEVEL_5;
         site.report_answers(2, 1);
         site
     }
@@ -64,12 +62,6 @@ impl Site {
         for view in self.fleet.agents.values_mut() {
             Arc::make_mut(view.report.as_mut().unwrap()).gpus = 1;
         }
-        self
-    }
-
-    fn with_old_agent(mut self) -> Self {
-        self.agent().level = level::FEATURE_LEVEL_4;
-        self.agent().work.clear();
         self
     }
 
@@ -177,13 +169,4 @@ fn a_worker_is_kept_while_its_agent_reconnects() {
 
     site.fleet.handle_report(&agent, report, HOUR_MS);
     assert!(site.is_kept_at(HOUR_MS), "before it reports its work");
-}
-
-#[test]
-fn workers_of_agents_that_report_no_work_stop_at_the_timeouts() {
-    let replaced = Site::new("m 1", "m.0@a1-9! m.1@a2").with_old_agent();
-    assert!(replaced.stops_at(WORKER_RETIRING_TIMEOUT_MS));
-
-    let drained = Site::draining(Standing::DRAINING_WITHOUT_LIMIT).with_external_engine();
-    assert!(drained.with_old_agent().stops_at(30_000));
 }

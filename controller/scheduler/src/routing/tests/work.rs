@@ -122,7 +122,7 @@ fn an_own_prompt_counts_once_from_its_sending_to_its_first_output() {
     site.fleet.end_prefill(&agent, &worker, turn);
     assert_eq!(site.view(0).queued_tokens(&worker), 0);
 
-    // Older agents report no work.
+    // A prompt may end before any report names it.
     site.fleet.begin_prefill(&agent, &worker, prefill);
     site.fleet.end_prefill(&agent, &worker, turn);
     assert!(site.view(0).unreported_prefills.is_empty());

@@ -1,7 +1,5 @@
 //! Changes whose workers cannot start, or hang while loading.
 
-use izar_common::wire::level::{FEATURE_LEVEL_4, FEATURE_LEVEL_5};
-
 use super::*;
 
 fn with_batch(replicas: u32, max_batch: u32) -> Deployment {
@@ -148,19 +146,16 @@ fn a_slow_load_is_not_undone_if_it_is_short_shows_progress_or_is_of_another_mode
 }
 
 #[test]
-fn the_load_time_is_recorded_once_the_feature_level_allows_it() {
+fn the_load_time_is_recorded_once() {
     let mut site = Site::new(&[1]);
     let mut config = site.state.config_snapshot();
     config.rollouts.clear();
-    for (level, load_ms) in [(FEATURE_LEVEL_4, None), (FEATURE_LEVEL_5, Some(20_000))] {
-        let mut updates = site.judge.updates(&config, &site.fleet, 0, level);
-        let (id, rollout) = updates.pop().unwrap();
-        let rollout = rollout.unwrap();
-        assert_eq!((rollout.level(), rollout.load_ms), (level, load_ms));
-        config.rollouts.insert(id, rollout);
-        let updates = site.judge.updates(&config, &site.fleet, 0, level);
-        assert!(updates.is_empty());
-    }
+    let (id, rollout) = site.judge.updates(&config, &site.fleet, 0).pop().unwrap();
+    let rollout = rollout.unwrap();
+    assert_eq!(rollout.load_ms, Some(20_000));
+
+    config.rollouts.insert(id, rollout);
+    assert!(site.judge.updates(&config, &site.fleet, 0).is_empty());
 }
 
 #[test]
