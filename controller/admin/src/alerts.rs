@@ -22,6 +22,7 @@ use izar_admin_types::alerts::{self, ExternalServiceKind};
 use izar_cluster::metrics::{ControllerMetrics, MetricKind};
 use izar_cluster::problems::ProblemRegistry;
 use izar_cluster::sites::PartnerSiteLink;
+use izar_common::backoff::ExponentialBackoff;
 use izar_common::clock::wall_ms;
 use izar_common::id::{ClusterId, NodeId, SiteId};
 use izar_common::tasks::spawn_blocking;
@@ -293,7 +294,7 @@ impl AlertService {
     }
 
     async fn run_notification_loop(&self, receiver: &Arc<AlertReceiver>) {
-        let mut backoff = HEALTH_SNAPSHOT_INTERVAL;
+        let mut backoff = ExponentialBackoff::new(HEALTH_SNAPSHOT_INTERVAL, MAX_NOTIFY_BACKOFF);
         loop {
             let result = self.notify(receiver).await;
             let describe = |error| format!("cannot notify {}: {error}", receiver.name);
@@ -303,12 +304,14 @@ impl AlertService {
                 &receiver.name,
                 problem,
             );
+            if result.is_ok() {
+                backoff.reset();
+            }
             let delay = match result {
                 Ok(0) => HEALTH_SNAPSHOT_INTERVAL / 4,
                 Ok(_) => MIN_NOTIFICATION_INTERVAL,
-                Err(_) => backoff,
+                Err(_) => backoff.next_delay(),
             };
-            backoff = (2 * delay).clamp(HEALTH_SNAPSHOT_INTERVAL, MAX_NOTIFY_BACKOFF);
             tokio::time::sleep(delay).await;
         }
     }

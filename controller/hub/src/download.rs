@@ -11,7 +11,7 @@ use izar_common::blob::ImportProgress;
 use crate::checksums::{File, total_bytes};
 use crate::names::ModelFilePath;
 use crate::repository::HubRepository;
-use crate::retry::TransientError;
+use crate::retry::{self, TransientError};
 
 /// One connection rarely fills a long link.
 const MAX_CONCURRENT_FILES: usize = 4;
@@ -117,7 +117,7 @@ fn download_file(
     append: &impl Fn(&File, u64, Vec<u8>) -> anyhow::Result<()>,
     back_off: &impl Fn(&TransientError, Duration) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut failures = 0;
+    let mut backoff = retry::new_backoff();
     let mut last_progress = Instant::now();
     while offset < file.bytes {
         let attempt = match source {
@@ -131,14 +131,13 @@ fn download_file(
         match attempt {
             Ok(reached) => {
                 offset = reached;
-                failures = 0;
+                backoff.reset();
                 last_progress = Instant::now();
             }
             Err(error) if last_progress.elapsed() >= repository.retry_timeout => return Err(error),
             Err(error) => {
                 let failed: TransientError = error.downcast()?;
-                back_off(&failed, failed.backoff(failures))?;
-                failures += 1;
+                back_off(&failed, failed.delay(&mut backoff))?;
             }
         }
     }

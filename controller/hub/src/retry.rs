@@ -6,6 +6,8 @@
 use std::io;
 use std::time::Duration;
 
+use izar_common::backoff::ExponentialBackoff;
+
 /// The backoff doubles from the first of these to the second.
 const INITIAL_RETRY_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(30);
@@ -31,21 +33,26 @@ impl TransientError {
         }
     }
 
-    /// The backoff after this failure, if `earlier_failures` came right before it.
-    pub fn backoff(&self, earlier_failures: u32) -> Duration {
-        let doubled = INITIAL_RETRY_BACKOFF.saturating_mul(2_u32.saturating_pow(earlier_failures));
-        self.retry_after.max(doubled.min(MAX_RETRY_BACKOFF))
+    /// The wait after this failure: the next backoff, or longer if the hub has asked for that.
+    pub fn delay(&self, backoff: &mut ExponentialBackoff) -> Duration {
+        self.retry_after.max(backoff.next_delay())
     }
+}
+
+/// The backoff between the attempts of one step.
+pub fn new_backoff() -> ExponentialBackoff {
+    ExponentialBackoff::new(INITIAL_RETRY_BACKOFF, MAX_RETRY_BACKOFF)
 }
 
 /// Repeats a step a few times while its failure is [`TransientError`].
 pub fn retry<T>(mut step: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    for earlier_failures in 0..MAX_REQUEST_ATTEMPTS - 1 {
+    let mut backoff = new_backoff();
+    for _ in 1..MAX_REQUEST_ATTEMPTS {
         let transient: TransientError = match step() {
             Ok(value) => return Ok(value),
             Err(error) => error.downcast()?,
         };
-        std::thread::sleep(transient.backoff(earlier_failures));
+        std::thread::sleep(transient.delay(&mut backoff));
     }
     step()
 }
@@ -87,10 +94,13 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_a_limit() {
-        let failure = TransientError::from_read_error(io::ErrorKind::TimedOut.into());
-        let pauses =
-            [0, 3, 99].map(|earlier_failures| failure.backoff(earlier_failures).as_millis());
-        assert_eq!(pauses, [500, 4_000, 30_000]);
+    fn the_hubs_wait_counts_until_the_backoff_is_longer() {
+        let failure = TransientError {
+            reason: String::new(),
+            retry_after: Duration::from_millis(1_500),
+        };
+        let mut backoff = new_backoff();
+        let delays = [(); 3].map(|()| failure.delay(&mut backoff).as_millis());
+        assert_eq!(delays, [1_500, 1_500, 2_000]);
     }
 }
