@@ -7,10 +7,10 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::BodyExt;
 use hyper::Method;
-use hyper::body::{Frame, Incoming};
 use izar_client::http::ServerEndpoint;
+use izar_http::{RequestBody, ResponseBody};
 use serde_json::Value;
 
 use crate::GlobalArgs;
@@ -73,13 +73,13 @@ impl InferenceApiClient {
     }
 
     /// Begins a download that need not fit into memory.
-    pub async fn stream(&self, path: &str) -> anyhow::Result<Incoming> {
+    pub async fn stream(&self, path: &str) -> anyhow::Result<ResponseBody> {
         self.send(
             Method::GET,
             path,
             JSON_CONTENT_TYPE,
             &[],
-            izar_http::body(Vec::new()),
+            RequestBody::default(),
         )
         .await
     }
@@ -95,7 +95,7 @@ impl InferenceApiClient {
         path: &str,
         body: &Value,
     ) -> anyhow::Result<Value> {
-        let body = izar_http::body(body.to_string().into());
+        let body = body.to_string().into();
         let response = self
             .send(Method::POST, path, JSON_CONTENT_TYPE, headers, body)
             .await?;
@@ -103,7 +103,7 @@ impl InferenceApiClient {
     }
 
     pub async fn delete(&self, path: &str) -> anyhow::Result<Value> {
-        let body = izar_http::body(Vec::new());
+        let body = RequestBody::default();
         let response = self
             .send(Method::DELETE, path, JSON_CONTENT_TYPE, &[], body)
             .await?;
@@ -193,8 +193,8 @@ impl InferenceApiClient {
         path: &str,
         content_type: &str,
         headers: &[(&str, &str)],
-        body: izar_http::RequestBody,
-    ) -> anyhow::Result<Incoming> {
+        body: RequestBody,
+    ) -> anyhow::Result<ResponseBody> {
         let (last, others) = self.endpoints.split_last().expect("there is an endpoint");
         let mut chosen = last;
         for endpoint in others {
@@ -233,16 +233,12 @@ fn multipart_body(
     head: String,
     chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
     tail: String,
-) -> izar_http::RequestBody {
+) -> RequestBody {
     let [head, tail] = [head, tail].map(|text| once(io::Result::Ok(Bytes::from(text))));
-    let frames = head
-        .chain(chunks)
-        .chain(tail)
-        .map(|chunk| chunk.map(Frame::data));
-    izar_http::RequestBody::new(StreamBody::new(futures_util::stream::iter(frames)))
+    RequestBody::wrap_stream(futures_util::stream::iter(head.chain(chunks).chain(tail)))
 }
 
-async fn read_body(body: Incoming) -> anyhow::Result<Bytes> {
+async fn read_body(body: ResponseBody) -> anyhow::Result<Bytes> {
     Ok(body.collect().await.context("read the answer")?.to_bytes())
 }
 

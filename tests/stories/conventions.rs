@@ -164,17 +164,19 @@ fn each_library_has_one_home() {
             ],
         ),
         ("jsonwebtoken", &["controller/admin/src/control/oidc"]),
-        // Listeners, the one HTTP client, and two callers that must own their connections.
+        ("reqwest", &["common/http/src"]),
+        ("sse_core", &["common/http/src/events"]),
+        // Listeners, and the bare connections of load generators.
         (
             "hyper_util",
             &[
                 "controller/api/src",
                 "controller/admin/src/control",
-                "common/http/src",
-                "agent/external/src/http",
+                "common/http/src/connect",
                 "tests/tools/acceptance",
             ],
         ),
+        ("backon", &["common/src/backoff"]),
         ("boon", &["controller/hosted/src/schema"]),
         ("lettre", &["controller/admin/src/alerts/mail"]),
         ("opentelemetry", &["controller/cluster/src/traces"]),
@@ -233,6 +235,11 @@ fn each_library_has_one_home() {
         ("rusty_opus", &["controller/documents/src/audio"]),
         ("rubato", &["controller/documents/src/audio"]),
         ("ratatui", &["cli/src/top"]),
+        ("comfy_table", &["cli/terminal/src/show"]),
+        ("bytesize", &["cli/terminal/src/show", "agent/src/inspect"]),
+        ("indicatif", &["cli/terminal/src/progress"]),
+        ("shlex", &["cli/dev/src"]),
+        ("data_encoding", &["common/src/id", "common/src/seal"]),
         ("rcgen", &["common/src/tls"]),
         ("x509_parser", &["common/src/tls"]),
         ("bincode", &["common/src/wire"]),
@@ -264,6 +271,7 @@ fn each_library_has_one_home() {
             "jiff",
             &[
                 "controller/state/src/calendar",
+                "common/src/clock",
                 "common/src/logging",
                 "common/text/src/template/time",
             ],

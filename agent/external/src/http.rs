@@ -5,15 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context, anyhow, ensure};
-use http_body_util::{BodyExt, Limited};
-use hyper::body::{Bytes, Incoming};
+use anyhow::{Context, anyhow};
+use http_body_util::BodyExt;
+use hyper::body::Bytes;
 use hyper::{Request, Uri, header};
-use hyper_util::rt::TokioIo;
+use izar_http::events::EventParser;
+use izar_http::{ClientConnector, ConnectionRoute, Error, HttpClient, ResponseBody};
 use serde_json::Value;
-use tokio::net::{TcpStream, UnixStream};
-use tokio_util::either::Either;
-use tokio_util::task::AbortOnDropHandle;
 
 /// The longest event or response. Some repeat the whole prompt.
 const MAX_ENGINE_RESPONSE_BYTES: usize = 32 << 20;
@@ -26,14 +24,14 @@ pub enum EngineAddress {
 
 /// Calls the HTTP API of one engine.
 pub struct EngineClient {
-    pub address: EngineAddress,
-    pub api_key: Option<String>,
+    client: HttpClient,
+    origin: String,
+    api_key: Option<String>,
 }
 
 pub struct EngineResponse {
-    body: Incoming,
-    sse_parser: SseParser,
-    _connection: AbortOnDropHandle<hyper::Result<()>>,
+    body: ResponseBody,
+    events: EventParser<MAX_ENGINE_RESPONSE_BYTES>,
 }
 
 /// An error that the engine has reported.
@@ -45,13 +43,6 @@ pub struct EngineResponse {
 pub struct EngineApiError {
     pub status: u64,
     pub message: String,
-}
-
-/// Splits a stream of server-sent events. Engines put each event on one line.
-#[derive(Default)]
-struct SseParser {
-    buffer: Vec<u8>,
-    consumed: usize,
 }
 
 impl FromStr for EngineAddress {
@@ -86,19 +77,24 @@ impl FromStr for EngineAddress {
 }
 
 impl EngineClient {
+    pub fn new(address: EngineAddress, api_key: Option<String>) -> Self {
+        let (route, origin) = match address {
+            EngineAddress::Unix(path) => (ConnectionRoute::Socket(path), "http://localhost".into()),
+            EngineAddress::Tcp(address) => (ConnectionRoute::Direct, format!("http://{address}")),
+        };
+        Self {
+            client: HttpClient::unpooled(ClientConnector::new(route, None)),
+            origin,
+            api_key,
+        }
+    }
+
     /// Posts `body`, or gets `path` if there is none. An error status becomes an [`EngineApiError`].
     pub async fn call(&self, path: &str, body: Option<&Value>) -> anyhow::Result<EngineResponse> {
-        let stream = match &self.address {
-            EngineAddress::Unix(path) => UnixStream::connect(path).await.map(Either::Left),
-            EngineAddress::Tcp(address) => TcpStream::connect(address).await.map(Either::Right),
-        };
-        let stream = TokioIo::new(stream.context("connect to the engine")?);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
-        let connection = AbortOnDropHandle::new(tokio::spawn(connection));
-
+        let url = format!("{}{path}", self.origin);
         let mut request = match body {
-            Some(_) => Request::post(path).header(header::CONTENT_TYPE, "application/json"),
-            None => Request::get(path),
+            Some(_) => Request::post(url).header(header::CONTENT_TYPE, "application/json"),
+            None => Request::get(url),
         };
         if let Some(key) = &self.api_key {
             // As text, a header value must be ASCII.
@@ -106,17 +102,18 @@ impl EngineClient {
         }
         let request = request
             .header(header::HOST, "localhost")
-            .body(body.map(Value::to_string).unwrap_or_default())?;
-        let response = sender
-            .send_request(request)
-            .await
-            .context("call the engine")?;
+            .body(body.map(Value::to_string).unwrap_or_default().into())?;
+        let response = self.client.send_on_current_runtime(request).await;
+        let response = response.map_err(|error| match error {
+            Error::Exchange { .. } => anyhow!(error).context("call the engine"),
+            Error::Connect(_, cause) => anyhow!(cause).context("connect to the engine"),
+            _ => anyhow!(error).context("connect to the engine"),
+        })?;
 
         let status = response.status();
         let engine_response = EngineResponse {
             body: response.into_body(),
-            sse_parser: SseParser::default(),
-            _connection: connection,
+            events: EventParser::default(),
         };
         if status.is_success() {
             return Ok(engine_response);
@@ -132,11 +129,7 @@ impl EngineClient {
 
 impl EngineResponse {
     pub async fn bytes(self) -> anyhow::Result<Bytes> {
-        let body = Limited::new(self.body, MAX_ENGINE_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(|error| anyhow!(error))?;
-        Ok(body.to_bytes())
+        izar_http::read_body(self.body, MAX_ENGINE_RESPONSE_BYTES).await
     }
 
     pub async fn json(self) -> anyhow::Result<Value> {
@@ -146,15 +139,18 @@ impl EngineResponse {
     /// The data of the next event, or `None` at the end.
     pub async fn next_event(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         loop {
-            if let Some(data) = self.sse_parser.pop() {
-                return Ok((data != b"[DONE]").then_some(data));
+            if let Some(data) = self
+                .events
+                .next_data()
+                .context("read the engine's answer")?
+            {
+                return Ok((data.trim() != "[DONE]").then(|| data.into_bytes()));
             }
             let Some(frame) = self.body.frame().await else {
                 return Ok(None);
             };
             let frame = frame.context("the engine's answer broke off")?;
-            self.sse_parser
-                .push(&frame.into_data().unwrap_or_default())?;
+            self.events.push(&frame.into_data().unwrap_or_default());
         }
     }
 }
@@ -190,34 +186,8 @@ impl EngineApiError {
     }
 }
 
-impl SseParser {
-    fn push(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.buffer.drain(..std::mem::take(&mut self.consumed));
-        self.buffer.extend_from_slice(bytes);
-        ensure!(
-            self.buffer.len() <= MAX_ENGINE_RESPONSE_BYTES,
-            "the engine sent an event of more than {MAX_ENGINE_RESPONSE_BYTES} bytes"
-        );
-        Ok(())
-    }
-
-    fn pop(&mut self) -> Option<Vec<u8>> {
-        loop {
-            let rest = &self.buffer[self.consumed..];
-            let end = rest.iter().position(|byte| *byte == b'\n')?;
-            self.consumed += end + 1;
-            if let Some(data) = rest[..end].strip_prefix(b"data:") {
-                return Some(data.trim_ascii().to_vec());
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
-
     use super::*;
 
     #[test]
@@ -252,31 +222,13 @@ mod tests {
         );
     }
 
-    proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
-
-        #[test]
-        fn events_do_not_depend_on_how_the_stream_is_cut(sent in prop::collection::vec("[a-z:医]{1,9}", 0..9), end in "\r?\n", size in 1..40usize) {
-            let stream: String = sent.iter().map(|data| format!(": ping{end}data: {data}{end}{end}")).collect();
-            let mut events = SseParser::default();
-            let mut received = Vec::new();
-            for piece in stream.as_bytes().chunks(size) {
-                events.push(piece).unwrap();
-                received.extend(std::iter::from_fn(|| String::from_utf8(events.pop()?).ok()));
-            }
-            prop_assert_eq!(received, sent);
-        }
-    }
-
     #[tokio::test]
     async fn a_key_need_not_be_ascii() {
         use std::io::{BufRead, BufReader, Write};
 
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = EngineClient {
-            address: EngineAddress::Tcp(listener.local_addr().unwrap()),
-            api_key: Some("密钥".to_owned()),
-        };
+        let address = EngineAddress::Tcp(listener.local_addr().unwrap());
+        let client = EngineClient::new(address, Some("密钥".to_owned()));
         let engine = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
             let lines = BufReader::new(&stream).lines().map(Result::unwrap);

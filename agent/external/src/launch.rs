@@ -136,10 +136,7 @@ pub fn attach(settings: &Settings, url: &str) -> anyhow::Result<EngineClient> {
             std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
         api_key = Some(text.trim_start_matches('\u{feff}').trim().to_owned());
     }
-    Ok(EngineClient {
-        address: url.parse()?,
-        api_key,
-    })
+    Ok(EngineClient::new(url.parse()?, api_key))
 }
 
 /// Returns when the engine's process has ended or was stopped.

@@ -1,17 +1,17 @@
 //! A client of the admin API, on its socket or over HTTPS: one JSON response for each request.
 
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use futures_util::TryStreamExt;
-use http_body_util::StreamBody;
-use hyper::body::Frame;
-use hyper::body::{Bytes, Incoming};
+use futures_util::{StreamExt, TryStreamExt};
+use hyper::body::Bytes;
 use hyper::http::request;
 use hyper::{Method, Request, Response, StatusCode};
-use izar_http::{ClientConnector, ConnectionRoute, Error, HttpClient, RequestBody};
+use izar_http::{ClientConnector, ConnectionRoute, Error, HttpClient, RequestBody, ResponseBody};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio_util::io::ReaderStream;
@@ -30,15 +30,8 @@ pub const MODEL_IMPORT_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Largest response. 10,000 turns take about 4 MiB.
 const MAX_ADMIN_RESPONSE_BYTES: usize = 64 << 20;
 
-/// The message of a response with status 404.
-#[derive(Debug)]
-struct NotFoundError(String);
-
-impl std::fmt::Display for NotFoundError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+/// The bytes that are escaped in a path or a query.
+const ESCAPED_IN_URLS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 /// A client of a controller's admin API.
 #[derive(Clone)]
@@ -95,14 +88,6 @@ impl AdminClient {
         .await
     }
 
-    /// Like `get`; `None` if the controller is too old to have this route.
-    pub async fn get_if_known<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<Option<T>> {
-        match self.get(path).await {
-            Err(error) if error.is::<NotFoundError>() => Ok(None),
-            response => response.map(Some),
-        }
-    }
-
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
         self.call(
             Method::DELETE,
@@ -128,13 +113,8 @@ impl AdminClient {
         body: &impl Serialize,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(
-            Method::PUT,
-            path,
-            izar_http::body(body),
-            ADMIN_REQUEST_TIMEOUT,
-        )
-        .await
+        self.call(Method::PUT, path, body.into(), ADMIN_REQUEST_TIMEOUT)
+            .await
     }
 
     /// Like `post`, with a timeout for long requests.
@@ -145,19 +125,13 @@ impl AdminClient {
         timeout: Duration,
     ) -> anyhow::Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        self.call(Method::POST, path, izar_http::body(body), timeout)
-            .await
+        self.call(Method::POST, path, body.into(), timeout).await
     }
 
     /// Sends bytes with PUT, and waits until a slow disk has taken them.
     pub async fn put_bytes(&self, path: &str, bytes: Vec<u8>) -> anyhow::Result<()> {
-        self.call(
-            Method::PUT,
-            path,
-            izar_http::body(bytes),
-            MODEL_IMPORT_TIMEOUT,
-        )
-        .await
+        self.call(Method::PUT, path, bytes.into(), MODEL_IMPORT_TIMEOUT)
+            .await
     }
 
     /// Sends a file with PUT, for as long as the controller reads it. `on_progress` gets the size of each piece.
@@ -168,12 +142,11 @@ impl AdminClient {
         on_progress: impl Fn(usize) + Send + 'static,
     ) -> anyhow::Result<T> {
         let pieces = ReaderStream::with_capacity(file, 256 << 10)
-            .inspect_ok(move |piece| on_progress(piece.len()))
-            .map_ok(Frame::data);
+            .inspect_ok(move |piece| on_progress(piece.len()));
         self.call(
             Method::PUT,
             path,
-            RequestBody::new(StreamBody::new(pieces)),
+            RequestBody::wrap_stream(pieces),
             Duration::MAX,
         )
         .await
@@ -185,11 +158,8 @@ impl AdminClient {
         path: &str,
         mut chunks: tokio::sync::mpsc::Receiver<Bytes>,
     ) -> anyhow::Result<T> {
-        let frames = futures_util::stream::poll_fn(move |cx| {
-            let frame = |chunk| Ok::<_, std::io::Error>(Frame::data(chunk));
-            chunks.poll_recv(cx).map(|chunk| chunk.map(frame))
-        });
-        let body = RequestBody::new(StreamBody::new(frames));
+        let chunks = futures_util::stream::poll_fn(move |cx| chunks.poll_recv(cx));
+        let body = RequestBody::wrap_stream(chunks.map(Ok::<_, Infallible>));
         self.call(Method::PUT, path, body, Duration::MAX).await
     }
 
@@ -226,7 +196,7 @@ impl AdminClient {
                     "; the controller may be older than this command"
                 };
             }
-            bail!(NotFoundError(message));
+            bail!(message);
         }
         if !status.is_success() {
             let hint = if status == StatusCode::SERVICE_UNAVAILABLE && is_get {
@@ -241,7 +211,7 @@ impl AdminClient {
     }
 
     /// Starts a download. The timeout applies to the head of the response, not to its body.
-    pub async fn download(&self, path: &str) -> anyhow::Result<Incoming> {
+    pub async fn download(&self, path: &str) -> anyhow::Result<ResponseBody> {
         let response = with_timeout(
             ADMIN_REQUEST_TIMEOUT,
             self.send(Method::GET, path, RequestBody::default()),
@@ -272,8 +242,8 @@ impl AdminClient {
         method: Method,
         path: &str,
         body: RequestBody,
-    ) -> anyhow::Result<Response<Incoming>> {
-        // Proxies and older controllers record URLs.
+    ) -> anyhow::Result<Response<ResponseBody>> {
+        // Proxies record URLs.
         ensure!(
             !izar_common::secret_scan::has_secret(path.as_bytes()),
             "an argument is the secret of an API key, so nothing was sent; use the key's id, which this shows: izar keys identify -"
@@ -300,6 +270,7 @@ impl AdminClient {
 
     fn explain(&self, error: Error) -> anyhow::Error {
         match (&error, self) {
+            (Error::AmbiguousPath, _) => anyhow!(error),
             (Error::Exchange { is_not_http, .. }, _) if *is_not_http => anyhow!(
                 "the controller's answer is not HTTP; if the address begins with http://, use https://"
             ),
@@ -359,7 +330,7 @@ async fn with_timeout<T>(
     })?
 }
 
-async fn read_body(response: Response<Incoming>) -> anyhow::Result<Bytes> {
+async fn read_body(response: Response<ResponseBody>) -> anyhow::Result<Bytes> {
     let body = izar_http::read_body(response.into_body(), MAX_ADMIN_RESPONSE_BYTES).await;
     body.map_err(|error| anyhow!("read the controller's answer: {error}"))
 }
@@ -378,13 +349,7 @@ fn error_message(status: u16, body: &[u8]) -> String {
 
 /// Escapes text for a path or a query.
 pub fn percent_encode(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut out, b| {
-        match b {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => out.push(char::from(b)),
-            _ => out.push_str(&format!("%{b:02X}")),
-        }
-        out
-    })
+    utf8_percent_encode(text, ESCAPED_IN_URLS).to_string()
 }
 
 #[cfg(test)]

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use hyper::body::Incoming;
 use hyper::http::{HeaderValue, request};
 use hyper::{Method, Request, Response};
 use izar_common::tls::MinTlsVersion;
 use izar_http::{
-    ClientConnector, ClientTls, ConnectionRoute, ConnectionStream, Error, HttpClient, ServerAddress,
+    ClientConnector, ClientTls, ConnectionRoute, ConnectionStream, Error, HttpClient, ResponseBody,
+    ServerAddress,
 };
 
 /// Limit for connecting, including the TLS handshake.
@@ -44,7 +44,7 @@ impl ServerEndpoint {
             server.tls_name().context("the host's name")?;
         }
         let connector = ClientConnector {
-            route: ConnectionRoute::Server(server.clone()),
+            route: ConnectionRoute::Direct,
             tls,
             timeout: CONNECT_TIMEOUT,
             dead_peer_timeout: Some(DEAD_PEER_TIMEOUT),
@@ -75,7 +75,7 @@ impl ServerEndpoint {
 
     /// Opens a bare connection.
     pub async fn connect(&self) -> anyhow::Result<Box<dyn ConnectionStream>> {
-        Ok(self.connector.connect(&self.server).await?)
+        Ok(self.connector.connect_directly(&self.server).await?)
     }
 
     /// Sends one request on its own connection, which closes after the response.
@@ -85,7 +85,7 @@ impl ServerEndpoint {
         path: &str,
         key: Option<&str>,
         body: Vec<u8>,
-    ) -> anyhow::Result<Response<Incoming>> {
+    ) -> anyhow::Result<Response<ResponseBody>> {
         self.send_resuming(None, method, path, key, body).await
     }
 
@@ -97,7 +97,7 @@ impl ServerEndpoint {
         path: &str,
         key: Option<&str>,
         body: Vec<u8>,
-    ) -> anyhow::Result<Response<Incoming>> {
+    ) -> anyhow::Result<Response<ResponseBody>> {
         let mut headers = vec![
             ("content-type", "application/json"),
             ("x-izar-event-ids", "true"),
@@ -115,8 +115,8 @@ impl ServerEndpoint {
         path: &str,
         key: Option<&str>,
         body: Vec<u8>,
-    ) -> anyhow::Result<Response<Incoming>> {
-        self.send_body(headers, method, path, key, izar_http::body(body))
+    ) -> anyhow::Result<Response<ResponseBody>> {
+        self.send_body(headers, method, path, key, body.into())
             .await
     }
 
@@ -128,7 +128,7 @@ impl ServerEndpoint {
         path: &str,
         key: Option<&str>,
         body: izar_http::RequestBody,
-    ) -> anyhow::Result<Response<Incoming>> {
+    ) -> anyhow::Result<Response<ResponseBody>> {
         let mut request = self.request(path).method(method);
         if let Some(key) = key {
             request = request.header("authorization", bearer_header(key)?);

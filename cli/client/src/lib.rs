@@ -1,4 +1,4 @@
-//! Talks to a running cluster: to its admin API (`admin`), to its API (`http`, `sse`), and to any
+//! Talks to a running cluster: to its admin API (`admin`), to its API (`http`), and to any
 //! OpenAI-compatible server under load (`generator`). `programs` finds the daemons on this machine.
 //!
 //! Uses only `izar-common`, `izar-http` and `izar-terminal`. It knows no commands.
@@ -8,4 +8,3 @@ pub mod admin;
 pub mod generator;
 pub mod http;
 pub mod programs;
-pub mod sse;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use http_body_util::BodyExt;
 use hyper::{Method, StatusCode};
-use izar_client::sse::SseScanner;
+use izar_http::events::EventParser;
 use serde_json::{Value, json};
 
 use super::answer::{ChatAnswer, ChatStreamEnd};
@@ -17,6 +17,9 @@ use crate::show;
 /// How many times all endpoints are tried, and the backoff between two rounds. An election takes less than a second.
 const MAX_CHAT_RESUME_ROUNDS: usize = 20;
 const CHAT_RESUME_BACKOFF: Duration = Duration::from_millis(500);
+
+/// The largest event, far larger than any of a chat.
+const MAX_CHAT_EVENT_BYTES: usize = 1 << 20;
 
 const WRITE_CONTEXT: &str = "write the answer to standard output";
 
@@ -120,10 +123,10 @@ impl ChatSession {
         answer: &mut ChatAnswer,
         printer: &mut AnswerPrinter,
     ) -> anyhow::Result<()> {
-        let mut scanner = SseScanner::with_ids();
+        let mut events = EventParser::default();
         let mut tries = 0;
         loop {
-            let interruption = match self.read_stream(body, &mut scanner, answer, printer).await {
+            let interruption = match self.read_stream(body, &mut events, answer, printer).await {
                 Ok(ChatStreamEnd::Done) => return Ok(()),
                 Ok(ChatStreamEnd::Error(text)) => bail!(text),
                 Ok(ChatStreamEnd::Resumable(text)) => anyhow!(text),
@@ -135,8 +138,7 @@ impl ChatSession {
             endpoints.rotate_left(1);
             if tries % endpoints.len() == 0 {
                 // Before the first event, there is nothing to resume. The user can repeat the question.
-                if scanner.last_id().is_none() || tries == MAX_CHAT_RESUME_ROUNDS * endpoints.len()
-                {
+                if events.last_id().is_none() || tries == MAX_CHAT_RESUME_ROUNDS * endpoints.len() {
                     return Err(interruption);
                 }
                 tokio::time::sleep(CHAT_RESUME_BACKOFF).await;
@@ -148,14 +150,14 @@ impl ChatSession {
     async fn read_stream(
         &self,
         body: &[u8],
-        scanner: &mut SseScanner,
+        events: &mut EventParser<MAX_CHAT_EVENT_BYTES>,
         answer: &mut ChatAnswer,
         printer: &mut AnswerPrinter,
     ) -> anyhow::Result<ChatStreamEnd> {
         let path = "/v1/chat/completions";
         let key = Some(self.target.key.as_str());
         let response = self.target.endpoints[0]
-            .send_resuming(scanner.last_id(), Method::POST, path, key, body.to_vec())
+            .send_resuming(events.last_id(), Method::POST, path, key, body.to_vec())
             .await?;
         let status = response.status();
         if !status.is_success() {
@@ -174,14 +176,17 @@ impl ChatSession {
             };
         }
 
-        scanner.clear();
+        events.reconnect();
         let mut frames = response.into_body();
         let mut end = ChatStreamEnd::Interrupted;
         while let Some(frame) = frames.frame().await {
             let Ok(data) = frame.context("read the answer")?.into_data() else {
                 continue;
             };
-            scanner.push(&data, |event| answer.handle_event(event, &mut end))?;
+            events.push(&data);
+            while let Some(event) = events.next_data()? {
+                answer.handle_event(event.as_bytes(), &mut end);
+            }
             // An answer that nobody reads must not run until the context is full.
             if let Err(error) = printer.update(answer) {
                 return Ok(ChatStreamEnd::Error(format!("{WRITE_CONTEXT}: {error}")));

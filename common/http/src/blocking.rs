@@ -1,22 +1,19 @@
 //! Calls a URL that an operator gave us, and blocks. It works on any thread, with or without a runtime.
 //!
 //! Errors do not even name the host, because a webhook's whole URL is a secret.
+//!
+//! reqwest's blocking client would start a thread for each client, and must not be used inside a runtime.
 
 use std::io::{self, Read};
 use std::time::{Duration, Instant};
 
-use anyhow::{anyhow, ensure};
+use anyhow::anyhow;
 use http_body_util::BodyExt;
-use hyper::body::{Buf, Bytes, Incoming};
-use hyper::header::{self, HeaderValue};
-use hyper::{Request, Response, Uri};
+use hyper::body::{Buf, Bytes};
+use hyper::{Request, Response, header};
 use izar_common::tasks;
 
-use crate::error::RootCause;
-use crate::{
-    Error, HTTP_CLIENT_RUNTIME, HttpClient, RequestBody, ServerAddress, USER_AGENT,
-    basic_auth_value, url_credentials,
-};
+use crate::{Error, HTTP_CLIENT_RUNTIME, HttpClient, RequestBody, ResponseBody, RootCause};
 
 /// How long a call may take.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +27,7 @@ pub enum CallTimeout {
 /// The body of a response.
 pub struct BlockingBodyReader {
     /// `None` after its end or a failure.
-    body: Option<Incoming>,
+    body: Option<ResponseBody>,
     unread: Bytes,
     timeout: CallTimeout,
     /// The body has no stated length. Many servers end such a body without closing TLS properly.
@@ -40,14 +37,14 @@ pub struct BlockingBodyReader {
 /// Returns the response, whatever its status.
 pub fn send(
     client: &HttpClient,
-    mut request: Request<RequestBody>,
+    request: Request<RequestBody>,
     timeout: CallTimeout,
 ) -> anyhow::Result<Response<BlockingBodyReader>> {
-    prepare(&mut request)?;
-    let response = wait_on_runtime(timeout, client.0.request(request))?;
-    let response = response.map_err(|error| match error.into() {
+    let client = client.clone();
+    let exchange = async move { client.send_on_current_runtime(request).await };
+    let response = wait_on_runtime(timeout, exchange)?.map_err(|error| match error {
         Error::ConnectTimeout { .. } => anyhow!("timeout: connect"),
-        error @ Error::Proxy(_) => anyhow!("{:#}", anyhow!(error)),
+        error @ Error::Proxy(..) => anyhow!("{:#}", anyhow!(error)),
         error => anyhow!("io: {}", RootCause::of(error)),
     })?;
 
@@ -75,36 +72,13 @@ impl Read for BlockingBodyReader {
                     self.body = Some(body);
                 }
                 Some(Err(error)) if !self.ends_with_connection => {
-                    return Err(io::Error::other(RootCause::of(error)));
+                    return Err(io::Error::other(error));
                 }
                 _ => break,
             }
         }
         (&mut self.unread).reader().read(buffer)
     }
-}
-
-/// Adds the usual headers. Credentials move from the URL into a header, so the pool never logs them.
-fn prepare(request: &mut Request<RequestBody>) -> anyhow::Result<()> {
-    let uri = request.uri().clone();
-    ensure!(
-        matches!(uri.scheme_str(), Some("http" | "https")),
-        "bad uri: unknown scheme"
-    );
-    let headers = request.headers_mut();
-    for (name, value) in [(header::USER_AGENT, USER_AGENT), (header::ACCEPT, "*/*")] {
-        let value = HeaderValue::from_static(value);
-        headers.entry(name).or_insert(value);
-    }
-    if let Some(credentials) = url_credentials(&uri) {
-        let value = basic_auth_value(credentials).parse()?;
-        headers.entry(header::AUTHORIZATION).or_insert(value);
-        let authority = ServerAddress::of(&uri).to_string().parse()?;
-        let mut parts = uri.into_parts();
-        parts.authority = Some(authority);
-        *request.uri_mut() = Uri::from_parts(parts)?;
-    }
-    Ok(())
 }
 
 /// Runs `work` on the client's threads. `block_on` would panic if the caller is inside a runtime.

@@ -1,23 +1,24 @@
-//! Opens connections for the pool: a Unix socket, or TCP with an optional tunnel and TLS.
+//! How a client connects: to a Unix socket, or over TCP with an optional proxy and TLS.
 
+use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::pin::Pin;
-use std::task::{self, Poll};
 use std::time::Duration;
 use std::{fmt, io};
 
 use anyhow::Context;
 use hyper::Uri;
-use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
-use hyper_util::rt::TokioIo;
+use hyper_util::client::legacy::connect::HttpConnector;
 use izar_common::descriptors::ConnectionDirection;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tower::{Service, ServiceExt};
+use tower::util::MapResultLayer;
+use tower::{BoxError, ServiceExt};
 
-use crate::error::RootCause;
-use crate::{ClientTls, Error, HttpProxy};
+use crate::{CaBundle, ClientTls, Error, HttpProxy, RootCause};
 
 /// A resolver takes 5 s to try its second name server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,8 +43,6 @@ pub enum ConnectionRoute {
     Direct,
     /// The same through a proxy, except for the hosts in `NO_PROXY`.
     Proxy(HttpProxy),
-    /// To this server, whatever the URL says.
-    Server(ServerAddress),
     /// To this Unix socket, whatever the URL says.
     Socket(PathBuf),
 }
@@ -61,6 +60,9 @@ pub struct ServerAddress {
 pub trait ConnectionStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConnectionStream for T {}
 
+/// The system's resolver, which also knows that every name under `.localhost` is this machine (RFC 6761).
+struct LocalhostResolver;
+
 impl ClientConnector {
     /// Creates a connector with the default timeout, and no keep-alives.
     pub fn new(route: ConnectionRoute, tls: Option<ClientTls>) -> Self {
@@ -72,52 +74,41 @@ impl ClientConnector {
         }
     }
 
-    /// Opens a connection on the caller's runtime, outside of any pool.
-    pub async fn connect(
+    /// Sets up reqwest to connect in this way.
+    pub(crate) fn client_builder(&self) -> reqwest::ClientBuilder {
+        let builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(self.tls_config())
+            .dns_resolver(LocalhostResolver)
+            .connector_layer(MapResultLayer::new(keep_descriptor_reserve))
+            .connect_timeout(self.timeout)
+            .tcp_keepalive(self.keepalive_interval())
+            .tcp_keepalive_interval(self.keepalive_interval())
+            .tcp_keepalive_retries(None)
+            .tcp_user_timeout(self.dead_peer_timeout)
+            .no_proxy();
+        match &self.route {
+            ConnectionRoute::Direct => builder,
+            ConnectionRoute::Proxy(proxy) => builder.proxy(proxy.for_reqwest()),
+            ConnectionRoute::Socket(path) => builder.unix_socket(path.as_path()),
+        }
+    }
+
+    /// Opens a bare connection straight to `server`, on the caller's runtime. The load generator needs one, and
+    /// reqwest hands out none.
+    pub async fn connect_directly(
         &self,
         server: &ServerAddress,
     ) -> Result<Box<dyn ConnectionStream>, Error> {
-        let server = match &self.route {
-            ConnectionRoute::Server(fixed_server) => fixed_server,
-            _ => server,
-        };
         let connecting = async {
-            self.start_tls(self.open_transport(server).await?, server)
-                .await
+            let stream = self.connect_tcp(server).await;
+            let stream =
+                stream.map_err(|error| Error::Connect(server.clone(), RootCause::of(error)))?;
+            let stream = self.start_tls(stream, server).await;
+            stream.map_err(|error| Error::Tls(server.clone(), RootCause::of(error)))
         };
         tokio::time::timeout(self.timeout, connecting)
             .await
             .map_err(|_| self.timeout_error(server))?
-    }
-
-    async fn open_transport(
-        &self,
-        server: &ServerAddress,
-    ) -> Result<Box<dyn ConnectionStream>, Error> {
-        match &self.route {
-            ConnectionRoute::Socket(path) => match UnixStream::connect(path).await {
-                Ok(stream) => Ok(Box::new(stream)),
-                Err(error) => Err(Error::Socket(RootCause::of(error))),
-            },
-            ConnectionRoute::Proxy(proxy) if proxy.is_used_for(server) => {
-                let stream = self.dial(&proxy.server).await?;
-                let stream = self.start_tls(stream, &proxy.server).await?;
-                let tunnel = proxy.tunnel(stream, server).await;
-                tunnel.map_err(|error| Error::Proxy(RootCause::of(error)))
-            }
-            _ => self.dial(server).await,
-        }
-    }
-
-    async fn dial(&self, server: &ServerAddress) -> Result<Box<dyn ConnectionStream>, Error> {
-        let error = match self.connect_tcp(server).await {
-            Ok(stream) => return Ok(Box::new(stream)),
-            Err(error) => error,
-        };
-        match error.root_cause().downcast_ref().map(io::Error::kind) {
-            Some(io::ErrorKind::TimedOut) => Err(self.timeout_error(server)),
-            _ => Err(Error::Connect(server.clone(), RootCause::of(error))),
-        }
     }
 
     async fn connect_tcp(&self, server: &ServerAddress) -> anyhow::Result<TcpStream> {
@@ -125,45 +116,39 @@ impl ClientConnector {
         tcp.set_nodelay(true);
         // A host's addresses share this timeout, so that a dead one does not use it up.
         tcp.set_connect_timeout(Some(self.timeout));
-        if self.dead_peer_timeout.is_some() {
-            tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
-            tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
-            tcp.set_tcp_user_timeout(self.dead_peer_timeout);
-        }
-        // Such names are this machine (RFC 6761), but not every resolver knows that.
-        let url = if server.host.ends_with(".localhost") {
-            format!("http://localhost:{}", server.port)
-        } else {
-            format!("http://{server}")
-        };
-        let uri: Uri = url.parse()?;
-        let stream = tcp.oneshot(uri).await?.into_inner();
-        anyhow::ensure!(
-            ConnectionDirection::Outgoing.has_capacity_for(&stream),
-            "this process is near its limit of open files"
-        );
-        Ok(stream)
+        tcp.set_keepalive(self.keepalive_interval());
+        tcp.set_keepalive_interval(self.keepalive_interval());
+        tcp.set_tcp_user_timeout(self.dead_peer_timeout);
+        let host = server.url_host();
+        let uri: Uri = format!("http://{}:{}", name_to_resolve(&host), server.port).parse()?;
+        Ok(tcp.oneshot(uri).await?.into_inner())
     }
 
     async fn start_tls(
         &self,
-        stream: Box<dyn ConnectionStream>,
+        stream: TcpStream,
         server: &ServerAddress,
-    ) -> Result<Box<dyn ConnectionStream>, Error> {
+    ) -> anyhow::Result<Box<dyn ConnectionStream>> {
         if !server.is_encrypted {
-            return Ok(stream);
+            return Ok(Box::new(stream));
         }
-        let handshake = async {
-            let ClientTls(tls) = self.tls.as_ref().context("no CA is trusted")?;
-            anyhow::Ok(tls.connect(server.tls_name()?, stream).await?)
-        };
-        match handshake.await {
-            Ok(stream) => Ok(Box::new(stream)),
-            Err(error) => Err(Error::Tls(server.clone(), RootCause::of(error))),
-        }
+        let ClientTls(config) = self.tls.clone().context("no CA is trusted")?;
+        let handshake = TlsConnector::from(config).connect(server.tls_name()?, stream);
+        Ok(Box::new(handshake.await?))
     }
 
-    fn timeout_error(&self, server: &ServerAddress) -> Error {
+    /// Without settings of its own, reqwest would trust the system's CAs.
+    fn tls_config(&self) -> ClientConfig {
+        let trust_nobody = || ClientTls::for_web(CaBundle::default());
+        let ClientTls(config) = self.tls.clone().unwrap_or_else(trust_nobody);
+        ClientConfig::clone(&config)
+    }
+
+    fn keepalive_interval(&self) -> Option<Duration> {
+        self.dead_peer_timeout.map(|_| KEEPALIVE_INTERVAL)
+    }
+
+    pub(crate) fn timeout_error(&self, server: &ServerAddress) -> Error {
         Error::ConnectTimeout {
             server: server.clone(),
             limit: self.timeout,
@@ -171,29 +156,13 @@ impl ClientConnector {
     }
 }
 
-impl Service<Uri> for ClientConnector {
-    type Response = TokioIo<Box<dyn ConnectionStream>>;
-    type Error = Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Error>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.clone();
+impl Resolve for LocalhostResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        let host = name_to_resolve(name.as_str()).to_owned();
         Box::pin(async move {
-            connector
-                .connect(&ServerAddress::of(&uri))
-                .await
-                .map(TokioIo::new)
+            let addresses: Addrs = Box::new(tokio::net::lookup_host((host, 0)).await?);
+            Ok(addresses)
         })
-    }
-}
-
-impl Connection for Box<dyn ConnectionStream> {
-    fn connected(&self) -> Connected {
-        Connected::new()
     }
 }
 
@@ -229,4 +198,23 @@ impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.url_host(), self.port)
     }
+}
+
+fn name_to_resolve(host: &str) -> &str {
+    if host.ends_with(".localhost") {
+        "localhost"
+    } else {
+        host
+    }
+}
+
+/// Closes a new connection if only the descriptors that storage needs are left. reqwest hides the socket, so the
+/// next free descriptor shows how many are in use.
+fn keep_descriptor_reserve<C>(connected: Result<C, BoxError>) -> Result<C, BoxError> {
+    let connection = connected?;
+    let next_free = io::stderr().as_fd().try_clone_to_owned();
+    if !next_free.is_ok_and(|next| ConnectionDirection::Outgoing.has_capacity_for(&next)) {
+        return Err("this process is near its limit of open files".into());
+    }
+    Ok(connection)
 }

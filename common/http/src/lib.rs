@@ -1,38 +1,35 @@
-//! The HTTP client for hubs, object stores, alerts, OIDC, traces and the command line: hyper-util's
-//! pooled HTTP/1.1 client, with one way to connect. Uses only `izar-common`.
+//! The HTTP client for hubs, object stores, providers, engines, alerts and the command line: reqwest, set up with
+//! Izar's rules. Uses only `izar-common`.
 //!
-//! It never follows a redirect, repeats a request that was sent, or looks for a proxy by itself. Callers
+//! It never follows a redirect, repeats a request that was sent, or looks for a proxy or a CA by itself. Callers
 //! decide those, and whether plain HTTP is allowed. Errors contain no path, query or password.
-//!
-//! reqwest wraps the same pool, but resolves `..` in paths, which would send a command about one name to
-//! another route. It also cannot give the load generator a bare connection.
 #![forbid(unsafe_code)]
 
 pub mod blocking;
 mod connect;
 mod error;
+pub mod events;
 mod proxy;
 #[cfg(test)]
 mod tests;
 mod tls;
 
-use std::io;
+use std::fmt;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Bytes, Incoming};
+use http_body_util::combinators::MapErr;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::Bytes;
 use hyper::{Request, Response, Uri};
-use hyper_util::client::legacy;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use izar_common::tasks;
+use percent_encoding::percent_decode_str;
+use reqwest::Url;
 use tokio::runtime::Runtime;
 use tokio_util::task::AbortOnDropHandle;
 
 pub use connect::{ClientConnector, ConnectionRoute, ConnectionStream, ServerAddress};
-pub use error::Error;
+pub use error::{Error, RootCause};
 pub use proxy::HttpProxy;
 pub use tls::{CaBundle, ClientTls};
 
@@ -43,7 +40,7 @@ const MAX_IDLE_CONNECTIONS: usize = 32;
 
 const USER_AGENT: &str = concat!("izar/", env!("CARGO_PKG_VERSION"));
 
-/// Drives all connections. A caller may have no runtime, or block it at a prompt, and the pool must
+/// Drives the connections. A caller may have no runtime, or block it at a prompt, and the pool must
 /// still notice that a server has closed one.
 static HTTP_CLIENT_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread()
@@ -55,11 +52,17 @@ static HTTP_CLIENT_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 });
 
 /// The body of a request. The default is empty.
-pub type RequestBody = UnsyncBoxBody<Bytes, io::Error>;
+pub type RequestBody = reqwest::Body;
+
+/// The body of a response.
+pub type ResponseBody = MapErr<reqwest::Body, fn(reqwest::Error) -> RootCause>;
 
 /// Sends requests. Its clones share their connections.
-#[derive(Debug, Clone)]
-pub struct HttpClient(Arc<legacy::Client<ClientConnector, RequestBody>>);
+#[derive(Clone)]
+pub struct HttpClient {
+    client: reqwest::Client,
+    connector: Arc<ClientConnector>,
+}
 
 impl HttpClient {
     /// A client that reuses its connections.
@@ -73,49 +76,75 @@ impl HttpClient {
     }
 
     fn new(connector: ClientConnector, idle_connections: usize) -> Self {
-        let client = legacy::Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
+        let client = connector
+            .client_builder()
+            .user_agent(USER_AGENT)
+            .redirect(reqwest::redirect::Policy::none())
+            .retry(reqwest::retry::never())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .pool_max_idle_per_host(idle_connections)
-            .build(connector);
-        Self(Arc::new(client))
+            .build()
+            .expect("reqwest uses the same version of rustls, and no other setting can fail");
+        Self {
+            client,
+            connector: Arc::new(connector),
+        }
     }
 
     /// Sends a request with an absolute URL. Only connecting has a timeout. Dropping this future, or
     /// an unfinished body, closes the connection.
-    pub async fn send(&self, request: Request<RequestBody>) -> Result<Response<Incoming>, Error> {
-        let task = HTTP_CLIENT_RUNTIME.spawn(tasks::reporting_panic(
-            "http-request",
-            self.0.request(request),
-        ));
+    pub async fn send(
+        &self,
+        request: Request<RequestBody>,
+    ) -> Result<Response<ResponseBody>, Error> {
+        let client = self.clone();
+        let exchange = async move { client.send_on_current_runtime(request).await };
+        let task = HTTP_CLIENT_RUNTIME.spawn(tasks::reporting_panic("http-request", exchange));
         match AbortOnDropHandle::new(task).await {
-            Ok(response) => Ok(response?),
+            Ok(response) => response,
             Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+        }
+    }
+
+    /// Like [`Self::send`], but the caller's runtime drives the connection, so no piece of the response has to
+    /// change threads. For a runtime that always keeps running.
+    pub async fn send_on_current_runtime(
+        &self,
+        request: Request<RequestBody>,
+    ) -> Result<Response<ResponseBody>, Error> {
+        let (head, body) = request.into_parts();
+        let request = self.client.request(head.method, exact_url(&head.uri)?);
+        match request.headers(head.headers).body(body).send().await {
+            Ok(response) => Ok(Response::from(response).map(with_root_causes)),
+            Err(error) => Err(Error::classify(error, &head.uri, &self.connector)),
         }
     }
 }
 
-/// A body that is in memory.
-pub fn body(bytes: Vec<u8>) -> RequestBody {
-    RequestBody::new(Full::from(bytes).map_err(|never| match never {}))
+impl fmt::Debug for HttpClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A proxy's password must not be shown.
+        f.debug_struct("HttpClient").finish_non_exhaustive()
+    }
 }
 
 /// Reads a whole body. Fails if it has more than `max_bytes` bytes.
-pub async fn read_body(body: Incoming, max_bytes: usize) -> anyhow::Result<Bytes> {
+pub async fn read_body(body: ResponseBody, max_bytes: usize) -> anyhow::Result<Bytes> {
     match Limited::new(body, max_bytes).collect().await {
         Ok(body) => Ok(body.to_bytes()),
         Err(error) => anyhow::bail!("{error}"),
     }
 }
 
-/// The `user:password` in a URL, with its escapes decoded.
-fn url_credentials(uri: &Uri) -> Option<Vec<u8>> {
-    let (text, _) = uri.authority()?.as_str().rsplit_once('@')?;
-    let (user, password) = text.split_once(':').unwrap_or((text, ""));
-    Some(percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect())
+/// Converts a URL for reqwest. Its parser resolves `..`, which would send a command about one name to another route.
+fn exact_url(uri: &Uri) -> Result<Url, Error> {
+    let url = Url::parse(&uri.to_string()).map_err(|error| Error::Url(RootCause::of(error)))?;
+    if percent_decode_str(url.path()).ne(percent_decode_str(uri.path())) {
+        return Err(Error::AmbiguousPath);
+    }
+    Ok(url)
 }
 
-/// The value of a header for basic authentication.
-fn basic_auth_value(credentials: impl AsRef<[u8]>) -> String {
-    format!("Basic {}", BASE64_STANDARD.encode(credentials))
+fn with_root_causes(body: reqwest::Body) -> ResponseBody {
+    body.map_err(RootCause::of as fn(reqwest::Error) -> RootCause)
 }

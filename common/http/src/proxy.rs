@@ -1,18 +1,15 @@
-//! HTTP proxies: which one the environment names, which hosts it serves, and the tunnel through it.
+//! HTTP proxies: which one the environment names, and which hosts it serves. reqwest does the rest.
 //!
-//! One proxy serves every scheme, always with `CONNECT`. hyper-util's matcher reads the variables in
-//! another order and has no wildcards, so it would reroute the traffic of existing installations.
+//! reqwest's own matcher cannot keep the manual's rules: it reads the variables in another order, and its `NO_PROXY`
+//! has neither wildcards nor spaces as separators.
 
 use std::net::IpAddr;
 
-use anyhow::{Context, bail, ensure};
-use hyper::{Request, Uri};
-use hyper_util::rt::TokioIo;
+use anyhow::{Context, bail};
 use ipnet::IpNet;
+use reqwest::Url;
 
-use crate::{
-    ConnectionStream, RequestBody, ServerAddress, USER_AGENT, basic_auth_value, url_credentials,
-};
+use crate::ServerAddress;
 
 /// The first of these environment variables with a valid address counts.
 const PROXY_ENV_VARIABLES: &str =
@@ -24,7 +21,9 @@ pub struct HttpProxy {
     /// SOCKS is not supported: such a proxy serves no host.
     pub is_socks: bool,
     pub(crate) server: ServerAddress,
-    authorization: Option<String>,
+    url: Url,
+    /// The user and the password, if they are not in the URL.
+    credentials: Option<(String, String)>,
     /// The value of `NO_PROXY`, in lower case.
     no_proxy: String,
 }
@@ -33,26 +32,30 @@ impl HttpProxy {
     /// Parses `[SCHEME://][USER:PASSWORD@]HOST[:PORT]`. `NO_PROXY` does not apply.
     pub fn new(address: &str) -> anyhow::Result<Self> {
         const INVALID_PROXY_URL_MESSAGE: &str = "invalid proxy url";
-        let uri = address.parse::<Uri>().ok();
-        let uri = uri
-            .filter(|uri| uri.host().is_some())
-            .context(INVALID_PROXY_URL_MESSAGE)?;
-        let is_socks = match &*uri.scheme_str().unwrap_or("http").to_ascii_lowercase() {
+        let url = if address.contains("://") {
+            Url::parse(address)
+        } else {
+            Url::parse(&format!("http://{address}"))
+        };
+        let url = url.context(INVALID_PROXY_URL_MESSAGE)?;
+        let is_socks = match url.scheme() {
             "http" | "https" => false,
             "socks" | "socks4" | "socks4a" | "socks5" | "socks5h" => true,
             _ => bail!(INVALID_PROXY_URL_MESSAGE),
         };
+        let uri = url.as_str().parse().context(INVALID_PROXY_URL_MESSAGE)?;
         Ok(Self {
             is_socks,
             server: ServerAddress::of(&uri),
-            authorization: url_credentials(&uri).map(basic_auth_value),
+            url,
+            credentials: None,
             no_proxy: String::new(),
         })
     }
 
     /// Signs in to the proxy with basic authentication.
     pub fn with_password(mut self, user: &str, password: &str) -> Self {
-        self.authorization = Some(basic_auth_value(format!("{user}:{password}")));
+        self.credentials = Some((user.to_owned(), password.to_owned()));
         self
     }
 
@@ -72,41 +75,23 @@ impl HttpProxy {
         Some(proxy)
     }
 
-    pub(crate) fn is_used_for(&self, server: &ServerAddress) -> bool {
-        let host = server.host.trim_end_matches('.').to_ascii_lowercase();
+    pub(crate) fn is_used_for(&self, host: &str) -> bool {
+        let host = host.trim_matches(['[', ']']).trim_end_matches('.');
+        let host = host.to_ascii_lowercase();
         let mut entries = self.no_proxy.split([',', ' ', '\t']);
         !self.is_socks && !entries.any(|entry| no_proxy_matches(entry, &host))
     }
 
-    /// Turns a connection to the proxy into one to `server`.
-    pub(crate) async fn tunnel(
-        &self,
-        stream: Box<dyn ConnectionStream>,
-        server: &ServerAddress,
-    ) -> anyhow::Result<Box<dyn ConnectionStream>> {
-        let mut request = Request::connect(server.to_string())
-            .header("host", server.to_string())
-            .header("user-agent", USER_AGENT)
-            .header("proxy-connection", "Keep-Alive");
-        if let Some(authorization) = &self.authorization {
-            request = request.header("proxy-authorization", authorization);
+    pub(crate) fn for_reqwest(&self) -> reqwest::Proxy {
+        let rules = self.clone();
+        let proxy = reqwest::Proxy::custom(move |url| {
+            let is_used = rules.is_used_for(url.host_str().unwrap_or_default());
+            is_used.then(|| rules.url.clone())
+        });
+        match &self.credentials {
+            Some((user, password)) => proxy.basic_auth(user, password),
+            None => proxy,
         }
-        let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
-            .title_case_headers(true)
-            .handshake(TokioIo::new(stream))
-            .await?;
-
-        let upgrade = async {
-            let response = sender
-                .send_request(request.body(RequestBody::default())?)
-                .await?;
-            let status = response.status().as_u16();
-            ensure!(status == 200, "proxy server responded {status}");
-            Ok(hyper::upgrade::on(response).await?)
-        };
-        let drive = async { Ok(connection.with_upgrades().await?) };
-        let (tunnel, ()) = tokio::try_join!(upgrade, drive)?;
-        Ok(Box::new(TokioIo::new(tunnel)))
     }
 }
 

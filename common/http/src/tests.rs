@@ -4,6 +4,7 @@ use std::io::Read;
 use std::sync::Mutex;
 use std::time::Instant;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use izar_common::id::ClusterId;
 use izar_common::tls::{MinTlsVersion, https_server_config, pki};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -180,21 +181,18 @@ fn only_the_named_ca_is_trusted() {
         let mut ca_bundle = CaBundle::default();
         ca_bundle.add(&std::fs::read(&ca).unwrap()).unwrap();
         for tls in [
-            ClientTls::new(&ca, MinTlsVersion::Tls13),
+            ClientTls::new(&ca, MinTlsVersion::Tls13).unwrap(),
             ClientTls::for_web(ca_bundle),
         ] {
-            let client = HttpClient::pooled(ClientConnector::new(
-                ConnectionRoute::Direct,
-                Some(tls.unwrap()),
-            ));
+            let client =
+                HttpClient::pooled(ClientConnector::new(ConnectionRoute::Direct, Some(tls)));
             let text = get(&client, &url);
             assert!(text.starts_with(expected), "{text}");
         }
     }
-    assert_eq!(
-        get(&client(ConnectionRoute::Direct), &url),
-        "io: no CA is trusted"
-    );
+    let without_ca = client(ConnectionRoute::Direct);
+    let error = HTTP_CLIENT_RUNTIME.block_on(without_ca.send(request(&url)));
+    assert!(matches!(error, Err(Error::Tls(..))), "{error:?}");
 }
 
 #[tokio::test]
@@ -242,24 +240,21 @@ async fn an_error_names_the_step_but_not_the_path() {
     assert!(matches!(error, Error::Exchange { is_not_http, .. } if is_not_http));
 }
 
-/// An object store's signature covers both.
+/// An object store's signature covers the path, and may need the bucket in the host's name.
 #[test]
-fn the_path_is_sent_unchanged_and_the_host_without_its_default_port() {
-    for (origin, host) in [
-        ("https://s3.example:443", "s3.example"),
-        ("http://127.0.0.1:80", "127.0.0.1"),
-        ("http://127.0.0.1:9000", "127.0.0.1:9000"),
-        ("https://[::1]:80", "[::1]:80"),
-    ] {
-        let mock = Mock::start(&[OK], None);
-        let client = client(ConnectionRoute::Server(ServerAddress::of(
-            &mock.url().parse().unwrap(),
-        )));
-        assert_eq!(get(&client, &format!("{origin}/a/../%2E?b")), "ok");
-        let head = mock.head(0);
-        assert!(head.starts_with("GET /a/../%2E?b HTTP/1.1"), "{head}");
-        assert!(head.contains(&format!("host: {host}\r\n")), "{head}");
+fn a_path_is_sent_unchanged_or_not_at_all() {
+    let mock = Mock::start(&[OK], None);
+    let host = mock.address.replace("127.0.0.1", "bucket.localhost");
+    let client = client(ConnectionRoute::Direct);
+    for path in ["a/../b", "a/%2E%2e", "./a", "a\\b"] {
+        let text = get(&client, &format!("http://{host}/{path}"));
+        assert!(text.contains("nothing was sent"), "{path}: {text}");
     }
+
+    assert_eq!(get(&client, &format!("http://{host}/a..//%2F.?b=..")), "ok");
+    let head = mock.head(0);
+    assert!(head.starts_with("GET /a..//%2F.?b=.. HTTP/1.1"), "{head}");
+    assert!(head.contains(&format!("host: {host}\r\n")), "{head}");
 }
 
 #[tokio::test]
@@ -279,32 +274,61 @@ async fn a_unix_socket_is_reached() {
 }
 
 #[test]
-fn the_proxy_and_the_server_each_get_only_their_own_password() {
-    let mock = Mock::start(&["HTTP/1.0 200 Connection established\r\n\r\n", OK], None);
+fn passwords_move_from_urls_into_headers() {
+    let basic = |credentials| format!("Basic {}\r\n", BASE64_STANDARD.encode(credentials));
+    let mock = Mock::start(&[OK], None);
     let address = &mock.address;
     let proxy = HttpProxy::new(&format!("a:b%40@{address}")).unwrap();
     let url = format!("http://c:d%40%2F@{address}/");
     assert_eq!(get(&client(ConnectionRoute::Proxy(proxy)), &url), "ok");
 
-    assert!(mock.head(0).starts_with(&format!("CONNECT {address} ")));
-    for (head, credentials) in [(mock.head(0), "a:b@"), (mock.head(1), "c:d@/")] {
-        assert!(head.contains(&basic_auth_value(credentials)), "{head}");
-        assert_eq!(head.matches("Basic").count(), 1, "{head}");
+    let head = mock.head(0);
+    assert!(head.starts_with(&format!("GET {} ", mock.url())), "{head}");
+    for line in [
+        format!("\nproxy-authorization: {}", basic("a:b@")),
+        format!("\nauthorization: {}", basic("c:d@/")),
+    ] {
+        assert!(head.contains(&line), "{head}");
     }
 }
 
-#[test]
-fn a_proxy_that_refuses_or_is_silent_is_reported() {
-    for (answers, timeout, expected) in [
-        (&["HTTP/1.1 407 No\r\n\r\n", OK], LONG, "responded 407"),
-        (&["", OK], SHORT, "timeout: connect"),
+#[tokio::test]
+async fn a_tunnel_gets_only_the_proxys_password_and_its_refusal_is_reported() {
+    let mock = Mock::start(&["HTTP/1.1 407 No\r\n\r\n", OK], None);
+    let address = &mock.address;
+    let proxy = HttpProxy::new(address).unwrap().with_password("a", "b%40");
+    let client = client(ConnectionRoute::Proxy(proxy));
+    let url = format!("https://c:d@{address}/");
+    let error = anyhow::anyhow!(client.send(request(&url)).await.unwrap_err());
+    assert_eq!(
+        format!("{error:#}"),
+        format!("connect through the proxy {address}: tunnel error: proxy authorization required")
+    );
+
+    let head = mock.head(0);
+    assert!(head.starts_with(&format!("CONNECT {address} ")), "{head}");
+    assert!(head.contains(&BASE64_STANDARD.encode("a:b%40")), "{head}");
+    assert_eq!(head.matches("Basic").count(), 1, "{head}");
+}
+
+#[tokio::test]
+async fn a_silent_proxy_or_handshake_times_out() {
+    // The kernel accepts connections, but nothing answers.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    let proxy = ConnectionRoute::Proxy(HttpProxy::new(&address).unwrap());
+    for (route, expected) in [
+        (proxy, "through the proxy"),
+        (ConnectionRoute::Direct, "did not answer within"),
     ] {
-        let url = Mock::start(answers, None).url();
-        let mut connector =
-            ClientConnector::new(ConnectionRoute::Proxy(HttpProxy::new(&url).unwrap()), None);
-        connector.timeout = timeout;
-        let text = get(&HttpClient::pooled(connector), &url);
-        assert!(text.contains(expected), "{text}");
+        let mut connector = ClientConnector::new(route, None);
+        connector.timeout = SHORT;
+        let request = request(&format!("https://{address}/"));
+        let error = HttpClient::pooled(connector)
+            .send(request)
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }
 
@@ -319,7 +343,7 @@ fn the_environment_names_a_proxy_and_its_exceptions() {
     });
     let proxy = proxy.unwrap();
     assert_eq!(proxy.server.to_string(), "first:1");
-    let serves = |host: &str| proxy.is_used_for(&ServerAddress::of(&host.parse().unwrap()));
+    let serves = |host: &str| proxy.is_used_for(host);
     let direct = "exact x.exact exact. a x.a x.B x.dot 10.0.0.1 [::1] [0::1] 192.0.2.127 [fd00::7]";
     for host in direct.split(' ') {
         assert!(!serves(host), "{host}");

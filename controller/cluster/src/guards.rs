@@ -82,7 +82,7 @@ impl GuardServiceClient {
         if let Some(key) = &self.api_key {
             request = request.header("x-api-key", key);
         }
-        let sent = self.client.send(request.body(izar_http::body(json))?);
+        let sent = self.client.send(request.body(json.into())?);
         let response = sent.await.context("the connection to it failed")?;
         let status = response.status();
         ensure!(status.is_success(), "it answered {}", status.as_u16());

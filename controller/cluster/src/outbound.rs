@@ -83,7 +83,7 @@ impl OutboundHttpClient {
             // As text, a header value must be ASCII.
             request = request.header(*name, value.as_bytes());
         }
-        let request = request.body(izar_http::body(body.to_vec()))?;
+        let request = request.body(body.to_vec().into())?;
         let response = self.send(request, Instant::now() + self.timeout)?;
         Ok(HttpPostResponse {
             status: response.status().as_u16(),
@@ -155,7 +155,7 @@ pub fn load_tls(ca: &Path) -> anyhow::Result<ClientTls> {
         "{} contains no certificate",
         ca.display()
     );
-    ClientTls::for_web(ca_bundle)
+    Ok(ClientTls::for_web(ca_bundle))
 }
 
 /// Reads a password, a token or a URL from its file.

@@ -44,7 +44,8 @@ pub struct RequestTraceSpan {
     tracer: SdkTracer,
 }
 
-/// Carries the exporter's requests, on its thread.
+/// Carries the exporter's requests, on its thread. A bare reqwest client would neither limit a response nor report an
+/// outage.
 #[derive(Debug, Clone)]
 struct TraceCollectorClient {
     url: String,

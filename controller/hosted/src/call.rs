@@ -4,12 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use http_body_util::BodyExt;
 use hyper::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
-use hyper::{HeaderMap, Request, Response};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use izar_common::chat::TokenUsage;
-use izar_http::ServerAddress;
+use izar_http::{RequestBody, ResponseBody};
 use tokio::time::{Instant, timeout_at};
 
 use crate::estimate::TokenEstimate;
@@ -26,8 +25,8 @@ const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ProviderCall<'a> {
     model: &'a HostedModel,
     body: Bytes,
-    pending_response: BoxFuture<'a, Result<Response<Incoming>, izar_http::Error>>,
-    response: Option<Response<Incoming>>,
+    pending_response: BoxFuture<'a, Result<Response<ResponseBody>, izar_http::Error>>,
+    response: Option<Response<ResponseBody>>,
     parser: ChatStreamParser,
     thinking: ThinkingSeparator,
     /// When the provider has been silent for too long.
@@ -59,7 +58,11 @@ impl<'a> ProviderCall<'a> {
             let Ok(sent) = timeout_at(self.idle_deadline, &mut self.pending_response).await else {
                 return Err(silent);
             };
-            let response = sent.map_err(|error| classify_http_error(self.model, error))?;
+            let response = sent.map_err(classify_http_error)?;
+            // Without TLS there is no tunnel, so a proxy refuses the request itself.
+            if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+                return Err(Error::Proxy(format!("it answered {}", response.status())));
+            }
             self.idle_deadline = next_idle_deadline(self.model);
             if response.status() != 200 {
                 self.idle_deadline = self.idle_deadline.min(Instant::now() + ERROR_BODY_TIMEOUT);
@@ -171,7 +174,7 @@ fn parse_refusal(parser: &ChatStreamParser) -> ProviderErrorResponse {
     )
 }
 
-fn build_request(model: &HostedModel, body: Bytes) -> Request<izar_http::RequestBody> {
+fn build_request(model: &HostedModel, body: Bytes) -> Request<RequestBody> {
     let media_type = if model.settings.stream {
         "text/event-stream"
     } else {
@@ -184,31 +187,16 @@ fn build_request(model: &HostedModel, body: Bytes) -> Request<izar_http::Request
     if let Some(value) = &model.authorization {
         request = request.header(model.rules.key_header, value);
     }
-    let body = Full::new(body)
-        .map_err(|never| match never {})
-        .boxed_unsync();
-    request.body(body).expect("its parts were parsed before")
+    let request = request.body(body.into());
+    request.expect("its parts were parsed before")
 }
 
-fn classify_http_error(model: &HostedModel, error: izar_http::Error) -> Error {
-    use izar_http::Error::{Connect, ConnectTimeout, Exchange, Proxy, Socket, Tls};
-
-    let is_proxy =
-        |server: &ServerAddress| server.to_string() != ServerAddress::of(&model.uri).to_string();
-    let has_proxy = model
-        .settings
-        .proxy
-        .as_deref()
-        .is_some_and(|proxy| proxy != crate::PROXY_DISABLED_VALUE);
+fn classify_http_error(error: izar_http::Error) -> Error {
     let text = format!("{:#}", anyhow::Error::new(error.clone()));
-    match &error {
-        Connect(server, _) | Tls(server, _) | ConnectTimeout { server, .. } if is_proxy(server) => {
-            Error::Proxy(text)
-        }
-        ConnectTimeout { .. } if has_proxy => Error::Proxy(text),
-        Proxy(_) => Error::Proxy(text),
-        Tls(..) => Error::Certificate(text),
-        Exchange { .. } => Error::ConnectionClosed(text),
-        Connect(..) | ConnectTimeout { .. } | Socket(_) => Error::Unreachable(text),
+    match error {
+        izar_http::Error::Proxy(..) => Error::Proxy(text),
+        izar_http::Error::Tls(..) => Error::Certificate(text),
+        izar_http::Error::Exchange { .. } => Error::ConnectionClosed(text),
+        _ => Error::Unreachable(text),
     }
 }

@@ -8,6 +8,7 @@
 use std::mem::take;
 
 use izar_common::chat::TokenUsage;
+use izar_http::events::EventParser;
 use izar_text::answer_parser::AnswerPartKind;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -17,8 +18,8 @@ use super::estimate::TokenEstimate;
 
 /// An answer may have this many bytes for each token of its limit. The longest tokens have about as many.
 pub const MAX_ANSWER_BYTES_PER_TOKEN: usize = 128;
-/// The longest line. Some gateways send a whole answer as one event.
-const MAX_SSE_LINE_BYTES: usize = 4 << 20;
+/// The largest event. Some gateways send a whole answer as one event.
+const MAX_EVENT_BYTES: usize = 4 << 20;
 /// The most tool calls of an answer.
 const MAX_TOOL_CALLS: usize = 128;
 /// Parts of a `finish_reason` that mean that the answer is not whole.
@@ -74,12 +75,11 @@ pub enum Error {
 /// Takes the bytes of a stream in any pieces, and returns updates.
 #[derive(Default)]
 pub struct ChatStreamParser {
-    /// The bytes are one chat completion, and not events.
-    is_whole_answer: bool,
-    buffer: Vec<u8>,
-    /// Where the next line begins, and how far the buffer has been searched for its end.
-    line_start: usize,
-    searched_bytes: usize,
+    /// The bytes so far, if they are one chat completion, and not events.
+    whole_answer: Option<Vec<u8>>,
+    events: EventParser<MAX_EVENT_BYTES>,
+    /// The first byte of the stream that is no white space.
+    first_byte: Option<u8>,
     is_closed: bool,
     calls: Vec<PartialToolCall>,
     finish_reason: Option<ProviderFinishReason>,
@@ -143,15 +143,19 @@ impl ChatStreamParser {
     /// A parser for an answer that was asked for without streaming. It returns one update, after [`Self::close`].
     pub fn for_whole_answer() -> Self {
         Self {
-            is_whole_answer: true,
+            whole_answer: Some(Vec::new()),
             ..Self::default()
         }
     }
 
     pub fn push(&mut self, bytes: &[u8]) {
-        self.searched_bytes -= self.line_start;
-        self.buffer.drain(..take(&mut self.line_start));
-        self.buffer.extend_from_slice(bytes);
+        self.first_byte = self
+            .first_byte
+            .or(bytes.trim_ascii_start().first().copied());
+        match &mut self.whole_answer {
+            Some(body) => body.extend_from_slice(bytes),
+            None => self.events.push(bytes),
+        }
     }
 
     /// Notes that no more bytes will come. From then on, [`Self::next_update`] never returns `None`.
@@ -178,25 +182,18 @@ impl ChatStreamParser {
 
     /// Returns the next update, or `None` if that needs more bytes.
     pub fn next_update(&mut self) -> Result<Option<AnswerUpdate>, Error> {
-        if self.is_whole_answer {
-            if self.buffer.len() > MAX_SSE_LINE_BYTES {
+        if let Some(body) = &self.whole_answer {
+            if body.len() > MAX_EVENT_BYTES {
                 return Err(Error::TooLarge);
             }
             return self.is_closed.then(|| self.parse_completion()).transpose();
         }
-        while let Some(line) = self.next_line()? {
-            if let Some(error) = line.strip_prefix(b"error:") {
-                self.error_body = error.to_vec();
-                return Err(Error::ProviderFailed);
-            }
-            let Some(data) = line.strip_prefix(b"data:") else {
-                let ignored: [&[u8]; 4] = [b":", b"event:", b"id:", b"retry:"];
-                if line.is_empty() || ignored.iter().any(|start| line.starts_with(start)) {
-                    continue;
-                }
-                return Err(Error::Unreadable);
-            };
-            let update = match data.trim_ascii() {
+        // A service that ignores `stream` sends JSON or a page.
+        if matches!(self.first_byte, Some(b'{' | b'<')) {
+            return Err(Error::Unreadable);
+        }
+        while let Some(data) = self.events.next_data().map_err(|_| Error::TooLarge)? {
+            let update = match data.as_bytes().trim_ascii() {
                 b"" => continue,
                 b"[DONE]" => return self.finish().map(Some),
                 json => self.parse_event(json)?,
@@ -208,25 +205,8 @@ impl ChatStreamParser {
         self.is_closed.then(|| self.finish()).transpose()
     }
 
-    fn next_line(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        let mut rest = self.buffer[self.searched_bytes..].iter();
-        let found = rest.position(|byte| b"\r\n".contains(byte));
-        self.searched_bytes = found.map_or(self.buffer.len(), |at| self.searched_bytes + at + 1);
-        let line = &self.buffer[self.line_start..self.searched_bytes];
-        if line.len() > MAX_SSE_LINE_BYTES {
-            return Err(Error::TooLarge);
-        }
-        // A service that ignores `stream` sends JSON or a page, perhaps without a line break.
-        if found.is_none() && !matches!(line.first(), Some(b'{' | b'<')) {
-            return Ok(None);
-        }
-        self.line_start = self.searched_bytes;
-        let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line);
-        Ok(Some(line.trim_ascii().to_vec()))
-    }
-
     fn parse_completion(&mut self) -> Result<AnswerUpdate, Error> {
-        let body = take(&mut self.buffer);
+        let body = self.whole_answer.take().unwrap_or_default();
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
         let mut completion: Value = match serde_json::from_slice(body) {
             Ok(completion) => completion,
@@ -474,7 +454,7 @@ mod tests {
         }
     }
 
-    /// Ends with the line break that completes the answer.
+    /// Ends with the empty line that completes the answer.
     fn stream(deltas: impl IntoIterator<Item = Value>, newline: &str) -> String {
         let mut text = String::new();
         for delta in deltas {
@@ -483,7 +463,7 @@ mod tests {
                 json!({"choices": [{"delta": delta}]})
             );
         }
-        text.replace('\n', newline) + "data:{\"choices\":[{\"finish_reason\":\"stop\"}]}\n"
+        text.replace('\n', newline) + "data:{\"choices\":[{\"finish_reason\":\"stop\"}]}\n\n"
     }
 
     proptest! {
@@ -568,7 +548,7 @@ mod tests {
 
     #[test]
     fn a_whole_answer_must_be_a_completion_of_limited_size() {
-        let endless = " ".repeat(MAX_SSE_LINE_BYTES + 1);
+        let endless = " ".repeat(MAX_EVENT_BYTES + 1);
         for (body, error) in [
             ("<html>", Error::NoCompletion),
             (r#"{"choices": []}"#, Error::NoCompletion),
@@ -581,10 +561,15 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_line_is_refused() {
-        assert_eq!(
-            read(&vec![b':'; MAX_SSE_LINE_BYTES + 1], 1 << 16),
-            Err(Error::TooLarge)
-        );
+    fn a_stream_must_have_events_of_limited_size() {
+        let endless = format!("data: {}", "x".repeat(MAX_EVENT_BYTES + 1));
+        for (body, error) in [
+            ("\n<html>", Error::Unreadable),
+            (r#"{"choices": []}"#, Error::Unreadable),
+            ("data: Hello\n\n", Error::Unreadable),
+            (endless.as_str(), Error::TooLarge),
+        ] {
+            assert_eq!(read(body.as_bytes(), 1 << 16), Err(error));
+        }
     }
 }

@@ -259,7 +259,7 @@ fn client_tls(files: &[PathBuf]) -> anyhow::Result<ClientTls> {
         let pem = std::fs::read(file).with_context(context)?;
         ca_bundle.add(&pem).with_context(context)?;
     }
-    ClientTls::for_web(ca_bundle)
+    Ok(ClientTls::for_web(ca_bundle))
 }
 
 /// Takes only the query of a `Link`, because a mirror may leave the hub's own address in it.

@@ -1,7 +1,7 @@
 //! The client for S3-compatible stores, for backups and for a controller's objects.
 //!
-//! Uses `izar-common`, `izar-config` and `izar-http`. The caller always gives the access key, and the
-//! transport connects to one endpoint, so no metadata service is ever asked.
+//! Uses `izar-common`, `izar-config` and `izar-http`. The caller always gives the access key and the
+//! endpoint, so no metadata service is ever asked.
 #![forbid(unsafe_code)]
 
 mod access;

@@ -1,8 +1,8 @@
 //! Sends requests to a store over pooled connections, with a timeout for each wait.
 //!
-//! The `object_store` library would otherwise bring its own HTTP client and a second TLS provider. The library signs
-//! requests and parses responses. This module only transports them, and tells the library which errors are worth a
-//! retry.
+//! The `object_store` library signs requests, parses responses and retries. This module transports them, and tells
+//! the library which errors are worth a retry. The library's own adapter for reqwest has one timeout for all requests,
+//! whatever their size, and drives its connections on the caller's runtime, which a command may block.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -12,9 +12,10 @@ use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Uri;
-use hyper::body::Incoming;
 use izar_common::tls::MinTlsVersion;
-use izar_http::{ClientConnector, ClientTls, ConnectionRoute, Error, RequestBody, ServerAddress};
+use izar_http::{
+    ClientConnector, ClientTls, ConnectionRoute, Error, RequestBody, ResponseBody, ServerAddress,
+};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
@@ -85,10 +86,8 @@ impl S3Transport {
             authority == bracketed || authority == server.to_string(),
             invalid()
         );
-        let client = izar_http::HttpClient::pooled(ClientConnector::new(
-            ConnectionRoute::Server(server.clone()),
-            tls,
-        ));
+        let client =
+            izar_http::HttpClient::pooled(ClientConnector::new(ConnectionRoute::Direct, tls));
         Ok(Self { client, server })
     }
 
@@ -98,7 +97,7 @@ impl S3Transport {
             RESPONSE_TIMEOUT + Duration::from_secs(request.body().content_length() as u64 >> 20);
         let timeout_error =
             |kind, limit| http_error(kind, format!("{name} did not answer within {limit:?}"));
-        let request = request.map(|body| RequestBody::new(body.map_err(std::io::Error::other)));
+        let request = request.map(RequestBody::wrap);
         let response = timeout(limit, self.client.send(request))
             .await
             .map_err(|_| timeout_error(HttpErrorKind::Timeout, limit))?
@@ -108,6 +107,10 @@ impl S3Transport {
                     format!("the connection to {name} failed: {error}"),
                 ),
                 Error::ConnectTimeout { limit, .. } => timeout_error(HttpErrorKind::Connect, limit),
+                Error::Url(_) | Error::AmbiguousPath => http_error(
+                    HttpErrorKind::InvalidRequest,
+                    format!("{:#}", anyhow!(error)),
+                ),
                 _ => http_error(HttpErrorKind::Connect, format!("{:#}", anyhow!(error))),
             })?;
         // The library polls an empty body again after its end.
@@ -118,7 +121,9 @@ impl S3Transport {
 
 type BodyFrame = hyper::body::Frame<hyper::body::Bytes>;
 
-async fn next_frame(mut body: Incoming) -> Option<(Result<BodyFrame, HttpError>, Incoming)> {
+async fn next_frame(
+    mut body: ResponseBody,
+) -> Option<(Result<BodyFrame, HttpError>, ResponseBody)> {
     let frame = match timeout(BODY_STALL_TIMEOUT, body.frame()).await {
         Ok(frame) => frame?.map_err(|error| {
             http_error(

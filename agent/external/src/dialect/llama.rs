@@ -96,10 +96,7 @@ impl EngineDialect for LlamaCppDialect {
         if !device.is_cuda() {
             add_flags(command, "--device none");
         }
-        Ok(EngineClient {
-            address: EngineAddress::Unix(socket),
-            api_key: None,
-        })
+        Ok(EngineClient::new(EngineAddress::Unix(socket), None))
     }
 
     fn min_version(&self) -> Option<&'static str> {

@@ -102,10 +102,7 @@ impl EngineDialect for SglangDialect {
                 ),
             );
         }
-        Ok(EngineClient {
-            address: EngineAddress::Tcp(address),
-            api_key: Some(key),
-        })
+        Ok(EngineClient::new(EngineAddress::Tcp(address), Some(key)))
     }
 
     /// Older ones ignore `cache_salt`, and so would share cached prompts between tenants.

@@ -106,10 +106,7 @@ impl EngineDialect for VllmDialect {
             );
             command.args((group.rank > 0).then_some("--headless"));
         }
-        Ok(EngineClient {
-            address: EngineAddress::Unix(socket),
-            api_key: None,
-        })
+        Ok(EngineClient::new(EngineAddress::Unix(socket), None))
     }
 
     /// The newest package for Ascend GPUs needs this one.

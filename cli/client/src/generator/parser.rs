@@ -1,13 +1,16 @@
 //! Parses an HTTP/1.1 response as it arrives and counts the tokens in it, with as little work as
 //! possible. Pure.
 
-use crate::sse::{SseScanner, after_key};
+use izar_http::events::EventParser;
 
 /// Longest response head.
 const MAX_RESPONSE_HEAD_BYTES: usize = 16 << 10;
 
 /// Most bytes of a body that are kept for counting. The rest is read and dropped.
 const MAX_BUFFERED_BODY_BYTES: usize = 1 << 20;
+
+/// Largest event, far larger than any of a chat.
+const MAX_EVENT_BYTES: usize = 1 << 20;
 
 /// Most digits in the length of a chunk, which has 64 bits.
 const MAX_CHUNK_SIZE_DIGITS: usize = 16;
@@ -54,7 +57,7 @@ pub struct ResponseParser {
     state: HttpParseState,
     head: Vec<u8>,
     body: Vec<u8>,
-    scanner: SseScanner,
+    events: EventParser<MAX_EVENT_BYTES>,
     pub status: u16,
     /// The request id, from the `x-request-id` header of the first response. Empty if there is
     /// none.
@@ -82,7 +85,7 @@ impl Default for ResponseParser {
             state: HttpParseState::Head,
             head: Vec::new(),
             body: Vec::new(),
-            scanner: SseScanner::with_ids(),
+            events: EventParser::default(),
             status: 0,
             request_id: String::new(),
             is_stream: false,
@@ -100,7 +103,7 @@ impl Default for ResponseParser {
 impl ResponseParser {
     pub fn reset(&mut self) {
         self.prepare_resume();
-        self.scanner.reset();
+        self.events = EventParser::default();
         self.request_id.clear();
         self.tokens = 0;
         self.digest = 0;
@@ -111,7 +114,7 @@ impl ResponseParser {
         self.state = HttpParseState::Head;
         self.head.clear();
         self.body.clear();
-        self.scanner.clear();
+        self.events.reconnect();
         self.status = 0;
         self.prompt = PromptTokenCounts::default();
         self.is_stream = false;
@@ -123,7 +126,7 @@ impl ResponseParser {
 
     /// The id of the last event, after which the answer can be resumed.
     pub fn last_id(&self) -> Option<&str> {
-        self.scanner.last_id()
+        self.events.last_id()
     }
 
     /// Whether no byte of the response has arrived.
@@ -262,33 +265,25 @@ impl ResponseParser {
                 .extend_from_slice(&bytes[..bytes.len().min(free_bytes)]);
             return Ok(());
         }
-        let Self {
-            scanner,
-            tokens,
-            prompt,
-            digest,
-            is_server_stopping,
-            failed,
-            ended,
-            ..
-        } = self;
-        let scanned = scanner.push(bytes, |event| {
+        self.events.push(bytes);
+        while let Some(event) = self.events.next_data().map_err(|_| MalformedResponse)? {
+            let event = event.as_bytes();
             if event == b"[DONE]" {
-                *ended = true;
+                self.ended = true;
             } else if let Some(text) = event_text(event) {
-                *tokens += 1;
-                *digest = update_digest(*digest, text);
+                self.tokens += 1;
+                self.digest = update_digest(self.digest, text);
             } else if event.starts_with(b"{\"error\"") {
-                *failed = true;
-                *is_server_stopping = after_key(event, b"\"code\":")
+                self.failed = true;
+                self.is_server_stopping = after_key(event, b"\"code\":")
                     .is_some_and(|code| code.starts_with(b"\"stopping\""));
             } else if let Some(usage) =
                 after_key(event, b"\"usage\":").filter(|usage| usage.starts_with(b"{"))
             {
-                *prompt = PromptTokenCounts::from_usage(usage);
+                self.prompt = PromptTokenCounts::from_usage(usage);
             }
-        });
-        scanned.map_err(|_| MalformedResponse)
+        }
+        Ok(())
     }
 
     fn finish_body(&mut self) -> HttpParseState {
@@ -381,6 +376,20 @@ fn number_after_key(json: &[u8], quoted_key_and_colon: &[u8]) -> u32 {
         .fold(0, |n: u32, b| {
             n.saturating_mul(10).saturating_add(u32::from(b - b'0'))
         })
+}
+
+/// The text after `"key":` in JSON, without leading spaces, or `None` if the key does not occur.
+/// This is a search, not a parser: good enough to count the events of our own server.
+fn after_key<'a>(json: &'a [u8], quoted_key_and_colon: &[u8]) -> Option<&'a [u8]> {
+    let first = *quoted_key_and_colon.first()?;
+    let mut rest = json;
+    while let Some(at) = rest.iter().position(|&b| b == first) {
+        if let Some(value) = rest[at..].strip_prefix(quoted_key_and_colon) {
+            return Some(value.trim_ascii_start());
+        }
+        rest = &rest[at + 1..];
+    }
+    None
 }
 
 #[cfg(test)]
@@ -561,5 +570,19 @@ mod tests {
                 "{bad:.60}"
             );
         }
+    }
+
+    #[test]
+    fn keys_are_found_with_and_without_spaces() {
+        let key = b"\"content\":";
+        assert_eq!(
+            after_key(br#"{"delta":{"content":"a"}}"#, key),
+            Some(&br#""a"}}"#[..])
+        );
+        assert_eq!(
+            after_key(br#"{"delta":{"content": "a"}}"#, key),
+            Some(&br#""a"}}"#[..])
+        );
+        assert_eq!(after_key(br#"{"delta":{}}"#, key), None);
     }
 }
