@@ -7,8 +7,9 @@
 use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::civil::DateTime;
 use serde::{Deserialize, Serialize};
 
 /// 48 bits of Unix milliseconds and a 16-bit counter, in one integer that sorts by time.
@@ -42,6 +43,9 @@ impl fmt::Display for Hlc {
 const MAX_CLOCK_SKEW_MS: u64 = 5 * 60_000;
 /// How long [`HybridClock::rate_time_ms`] can stand still.
 const MAX_RATE_CLOCK_STANDSTILL_MS: u64 = 5_000;
+
+/// Dates are counted from here, because a `jiff::Timestamp` ends a day before certificates that never expire.
+const UNIX_EPOCH_DATETIME: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 /// A node's hybrid clock.
 #[derive(Debug, Default)]
@@ -113,26 +117,9 @@ pub fn wall_ms() -> u64 {
         .map_or(0, |d| d.as_millis() as u64)
 }
 
-/// Days since 1970 as year, month, day. Source: Howard Hinnant, "chrono-Compatible Low-Level Date
-/// Algorithms".
-pub fn civil_from_days(days: i64) -> (i64, i64, i64) {
-    let z = days + 719_468;
-    let era = z.div_euclid(146_097);
-    let day_of_era = z.rem_euclid(146_097);
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let month = if shifted < 10 {
-        shifted + 3
-    } else {
-        shifted - 9
-    };
-    (
-        year_of_era + era * 400 + i64::from(month <= 2),
-        month,
-        day_of_year - (153 * shifted + 2) / 5 + 1,
-    )
+/// The date and time in UTC of a Unix time in milliseconds. Times after the year 9999 become its last moment.
+pub fn utc_datetime(ms: u64) -> DateTime {
+    UNIX_EPOCH_DATETIME.saturating_add(Duration::from_millis(ms))
 }
 
 #[cfg(test)]
@@ -172,6 +159,13 @@ mod tests {
         // One of the three nodes does not answer: no majority, so nothing is corrected.
         clock.align_with_majority([DAY_MS as i64], 3);
         assert!(near(clock.now(), wall_ms()));
+    }
+
+    #[test]
+    fn every_time_has_a_date() {
+        let date = |ms| utc_datetime(ms).strftime("%F %T").to_string();
+        assert_eq!(date(1_709_210_096_999), "2024-02-29 12:34:56");
+        assert_eq!(date(u64::MAX), "9999-12-31 23:59:59");
     }
 
     #[test]

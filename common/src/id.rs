@@ -7,6 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -71,6 +72,12 @@ fn check_model_name(text: &str) -> Result<(), Error> {
     } else {
         Err(Error::ModelName(text.to_owned()))
     }
+}
+
+/// Reads exactly `N` bytes from their hexadecimal digits, in either case.
+fn decode_hex<const N: usize>(digits: &str) -> Option<[u8; N]> {
+    let bytes = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok()?;
+    bytes.try_into().ok()
 }
 
 macro_rules! names {
@@ -170,10 +177,7 @@ impl Hash {
 
 impl fmt::Display for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (halves, _) = self.0.as_chunks();
-        halves
-            .iter()
-            .try_for_each(|half| write!(f, "{:032x}", u128::from_be_bytes(*half)))
+        HEXLOWER.encode_write(&self.0, f)
     }
 }
 impl fmt::Debug for Hash {
@@ -184,15 +188,9 @@ impl fmt::Debug for Hash {
 impl FromStr for Hash {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let bad = || Error::Hash(text.to_owned());
-        if text.len() != 64 || !text.is_ascii() {
-            return Err(bad());
-        }
-        let mut bytes = [0; 32];
-        for (i, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).map_err(|_| bad())?;
-        }
-        Ok(Self(bytes))
+        decode_hex(text)
+            .map(Self)
+            .ok_or_else(|| Error::Hash(text.to_owned()))
     }
 }
 impl Serialize for Hash {
@@ -234,6 +232,10 @@ impl TurnId {
     pub fn seed(self) -> u64 {
         self.0 as u64
     }
+
+    fn from_hex(digits: &str) -> Option<Self> {
+        decode_hex(digits).map(u128::from_be_bytes).map(Self)
+    }
 }
 impl fmt::Display for TurnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -248,14 +250,9 @@ impl fmt::Debug for TurnId {
 impl FromStr for TurnId {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let bad = || Error::Turn(text.to_owned());
-        let digits = text
-            .strip_prefix("turn_")
-            .filter(|d| d.len() == 32)
-            .ok_or_else(bad)?;
-        u128::from_str_radix(digits, 16)
-            .map(Self)
-            .map_err(|_| bad())
+        text.strip_prefix("turn_")
+            .and_then(Self::from_hex)
+            .ok_or_else(|| Error::Turn(text.to_owned()))
     }
 }
 impl Serialize for TurnId {
@@ -292,12 +289,9 @@ impl fmt::Display for ContextId {
 impl FromStr for ContextId {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let digits = text
-            .strip_prefix("ctx_")
-            .filter(|digits| digits.len() == 32);
-        let number = digits.and_then(|digits| u128::from_str_radix(digits, 16).ok());
-        number
-            .map(|number| Self(TurnId(number)))
+        text.strip_prefix("ctx_")
+            .and_then(TurnId::from_hex)
+            .map(Self)
             .ok_or_else(|| Error::Context(text.to_owned()))
     }
 }
@@ -323,8 +317,9 @@ impl fmt::Display for ItemId {
 impl FromStr for ItemId {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let turn = format!("turn_{text}").parse();
-        turn.map(Self).map_err(|_| Error::Item(text.to_owned()))
+        TurnId::from_hex(text)
+            .map(Self)
+            .ok_or_else(|| Error::Item(text.to_owned()))
     }
 }
 
@@ -393,10 +388,8 @@ impl fmt::Debug for NumericsId {
 impl FromStr for NumericsId {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let digits =
-            Some(text).filter(|t| t.len() == 16 && t.bytes().all(|b| b.is_ascii_hexdigit()));
-        let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        number
+        decode_hex(text)
+            .map(u64::from_be_bytes)
             .map(Self)
             .ok_or_else(|| Error::Numerics(text.to_owned()))
     }
@@ -557,6 +550,16 @@ mod tests {
         }
         for bad in ["", "12", "+123456789012345", "00000000000000000"] {
             assert!(bad.parse::<NumericsId>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_hash_is_written_in_lower_case_and_read_in_either() {
+        let text = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(Hash::of(b"abc").to_string(), text);
+        assert_eq!(text.to_uppercase().parse(), Ok(Hash::of(b"abc")));
+        for bad in [&text[1..], &text[2..], &text.replace("ba", "+a")] {
+            assert!(bad.parse::<Hash>().is_err(), "{bad}");
         }
     }
 

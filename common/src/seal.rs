@@ -482,9 +482,7 @@ mod tests {
         // Made with another implementation (Python's cryptography): key 01.., nonce 02.., context
         // "t".
         let golden = "010202020202020202020202026eaca83b845e10ec8517204cdeafb2d4b41767f6";
-        let sealed: Vec<u8> = (0..golden.len() / 2)
-            .map(|i| u8::from_str_radix(&golden[2 * i..2 * i + 2], 16).unwrap())
-            .collect();
+        let sealed = data_encoding::HEXLOWER.decode(golden.as_bytes()).unwrap();
         assert_eq!(
             MasterKey::from_bytes([1; 32]).open(b"t", &sealed).unwrap(),
             b"izar"

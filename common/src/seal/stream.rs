@@ -12,6 +12,7 @@
 
 use std::io::{self, Read, Write};
 
+use data_encoding::HEXLOWER;
 use ring::{aead, hmac};
 
 use super::{GCM_TAG_BYTES, MasterKey, nonce_of};
@@ -42,10 +43,7 @@ impl MasterKey {
     /// file.
     pub fn fingerprint(&self) -> String {
         let tag = self.derive(&[b"fingerprint"]);
-        tag.as_ref()[..8]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
+        HEXLOWER.encode(&tag.as_ref()[..8])
     }
 
     /// Starts sealing a stream. No two streams may have the same `header`.
@@ -383,10 +381,7 @@ mod tests {
     #[test]
     fn a_stream_of_the_first_version_still_opens() {
         // Made with another implementation (Python's hmac and cryptography).
-        let hex = GOLDEN;
-        let sealed: Vec<u8> = (0..hex.len() / 2)
-            .map(|i| u8::from_str_radix(&hex[2 * i..2 * i + 2], 16).unwrap())
-            .collect();
+        let sealed = HEXLOWER.decode(GOLDEN.as_bytes()).unwrap();
         assert_eq!(open(&sealed).unwrap(), b"izar");
         assert_eq!(key().fingerprint(), FINGERPRINT);
     }

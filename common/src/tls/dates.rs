@@ -39,8 +39,8 @@ pub fn read_validities(path: &Path) -> anyhow::Result<Vec<CertificateValidity>> 
 
 /// The date of a Unix time in seconds, as in `2026-11-28`.
 pub fn format_date(seconds: i64) -> String {
-    let (year, month, day) = clock::civil_from_days(seconds.div_euclid(86_400));
-    format!("{year:04}-{month:02}-{day:02}")
+    let ms = u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
+    clock::utc_datetime(ms).date().to_string()
 }
 
 #[cfg(test)]

@@ -215,14 +215,8 @@ impl BackupHeader {
 
 /// Returns for example `20261124T120000Z`.
 fn file_name_timestamp(ms: u64) -> String {
-    let (year, month, day) = izar_common::clock::civil_from_days((ms / 86_400_000) as i64);
-    let second = ms / 1000 % 86_400;
-    format!(
-        "{year:04}{month:02}{day:02}T{:02}{:02}{:02}Z",
-        second / 3600,
-        second / 60 % 60,
-        second % 60
-    )
+    let time = izar_common::clock::utc_datetime(ms);
+    time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 #[cfg(test)]

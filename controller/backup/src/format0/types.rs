@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::chat::{self, FinishReason, PriorityClass};
-use izar_common::clock::{Hlc, civil_from_days};
+use izar_common::clock::{Hlc, utc_datetime};
 use izar_common::id::{
     ApiKeyId, DeploymentId, Hash, NodeId, NumericsId, ProjectId, TenantId, TurnId, WorkerId,
 };
@@ -278,9 +278,11 @@ impl From<Format0TurnOpening> for turns::TurnOpening {
     fn from(old: Format0TurnOpening) -> Self {
         // Migrated tenants count their days in UTC.
         let days = old.turn.ms() / DAY_MS;
-        let (year, month, day) = civil_from_days(days as i64);
+        let date = utc_datetime(old.turn.ms()).date();
         let admission_terms = TurnQuotaCheckInputs {
-            day: CalendarDay(year as u32 * 10_000 + month as u32 * 100 + day as u32),
+            day: CalendarDay(
+                date.year() as u32 * 10_000 + date.month() as u32 * 100 + date.day() as u32,
+            ),
             day_began_ms: days * DAY_MS,
             tokens: u64::from(old.prompt_tokens) + u64::from(old.max_tokens),
             ..TurnQuotaCheckInputs::default()
