@@ -7,6 +7,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 
 use anyhow::Context;
+use bytesize::ByteSize;
 use izar_common::wire::agent::{DEFAULT_KV_CACHE_BYTES, EngineOptions, WeightQuantization};
 use izar_formats::model::weights::WeightSource;
 use izar_sizing::{KvCacheSizing, ModelFootprint, PORTABLE_QUANT_FORMATS};
@@ -363,10 +364,7 @@ fn format_parameters(parameters: u64) -> String {
 }
 
 fn format_bytes(bytes: u64) -> String {
-    match bytes {
-        ..1_000_000_000 => format!("{:.2} MB", bytes as f64 / 1e6),
-        _ => format!("{:.2} GB", bytes as f64 / 1e9),
-    }
+    format!("{:.2}", ByteSize(bytes).display().si())
 }
 
 #[cfg(test)]

@@ -467,7 +467,7 @@ async fn wait_for_readiness(
 }
 
 /// The error message in a response, or its first characters.
-async fn read_error_message(response: hyper::Response<hyper::body::Incoming>) -> String {
+async fn read_error_message(response: hyper::Response<izar_http::ResponseBody>) -> String {
     use http_body_util::{BodyExt, Limited};
     const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
     let Ok(body) = Limited::new(response.into_body(), MAX_ERROR_BODY_BYTES)

@@ -12,6 +12,7 @@ use std::process::{ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use izar_common::backoff::ExponentialBackoff;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -145,7 +146,7 @@ async fn supervise(
     stop: CancellationToken,
 ) {
     let is_off = |faults: &InjectedFaults| faults.off.as_deref() == Some(spec.site);
-    let mut backoff = INITIAL_RESTART_BACKOFF;
+    let mut backoff = ExponentialBackoff::new(INITIAL_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
     loop {
         let started = Instant::now();
         let exit_description = match spawn(&spec) {
@@ -186,7 +187,7 @@ async fn supervise(
             }
         }
         if started.elapsed() >= MIN_HEALTHY_UPTIME {
-            backoff = INITIAL_RESTART_BACKOFF;
+            backoff.reset();
         }
         states.send_modify(|s| {
             s[index].crashes = if started.elapsed() >= MIN_HEALTHY_UPTIME {
@@ -195,19 +196,19 @@ async fn supervise(
                 s[index].crashes + 1
             }
         });
+        let delay = backoff.next_delay();
         eprintln!(
             "izar dev: {} {exit_description}; restarting it in {} ms",
             spec.id,
-            backoff.as_millis()
+            delay.as_millis()
         );
         if stop
-            .run_until_cancelled(tokio::time::sleep(backoff))
+            .run_until_cancelled(tokio::time::sleep(delay))
             .await
             .is_none()
         {
             return;
         }
-        backoff = (backoff * 2).min(MAX_RESTART_BACKOFF);
     }
 }
 

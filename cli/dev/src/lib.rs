@@ -491,14 +491,10 @@ fn curl_example(ready: &ReadyFile) -> String {
     )
 }
 
-/// Quotes text for a shell, if necessary.
+/// Quotes a path or an address for a shell, if necessary.
 pub fn shell_quote(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-:".contains(c);
-    if text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+    let quoted = shlex::try_quote(text).expect("paths and addresses have no NUL");
+    quoted.into_owned()
 }
 
 /// The cluster's folder. A temporary one is removed when the second value is dropped.
@@ -574,6 +570,7 @@ mod tests {
             shell_quote("/tmp/izar-dev-1/ca.pem"),
             "/tmp/izar-dev-1/ca.pem"
         );
-        assert_eq!(shell_quote("/tmp/it's here"), r"'/tmp/it'\''s here'");
+        assert_eq!(shell_quote("/tmp/it's here"), r#""/tmp/it's here""#);
+        assert_eq!(shell_quote("/tmp/$HOME"), "'/tmp/$HOME'");
     }
 }

@@ -1,7 +1,8 @@
-//! Reports a download on standard error.
+//! Reports downloads and transfers on standard error.
 
 use std::time::{Duration, Instant};
 
+use indicatif::{ProgressBar, ProgressStyle};
 use izar_common::blob::ImportProgress;
 
 use crate::show;
@@ -10,7 +11,23 @@ use crate::show;
 const MIN_PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_PROGRESS_PRINT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// How often a transfer's line is redrawn while no bytes move.
+const TRANSFER_REDRAW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Shows at a terminal how many bytes a transfer has moved. The line is cleared when the last clone is dropped.
+pub fn start_transfer(label: &'static str) -> ProgressBar {
+    let style = ProgressStyle::with_template("{prefix}: {decimal_bytes} in {elapsed}")
+        .expect("the template is valid");
+    let progress = ProgressBar::no_length()
+        .with_style(style)
+        .with_prefix(label);
+    progress.enable_steady_tick(TRANSFER_REDRAW_INTERVAL);
+    progress
+}
+
 /// Returns a function that prints the progress of a download.
+///
+/// Not a bar of indicatif, which draws nothing in a pipe: a download takes hours, and is often followed in a log.
 pub fn download_reporter(model: String) -> impl FnMut(ImportProgress) + Send {
     let mut last_line: Option<(Instant, u64)> = None;
     move |ImportProgress { done, total }| {

@@ -1,67 +1,34 @@
 //! Formats tables, sizes and times for people. Pure.
 
-use std::fmt::Write;
-
+use bytesize::ByteSize;
+use comfy_table::{CellAlignment, Table, presets};
 use unicode_width::UnicodeWidthStr;
 
 use crate::printable;
 
-struct ColumnLayout {
-    width: usize,
-    is_right_aligned: bool,
-}
-
 /// A table with two spaces between columns. Numbers are right-aligned, and lines have no trailing
 /// spaces.
 pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
-    let escape = |row: &Vec<String>| row.iter().map(|cell| printable::line(cell)).collect();
-    let rows: Vec<Vec<String>> = rows.iter().map(escape).collect();
-    let cell_width = |row: &'_ Vec<String>, i: usize| row.get(i).map_or(0, |c| width(c));
-    let mut out = String::new();
-    let columns: Vec<ColumnLayout> = headers
-        .iter()
-        .enumerate()
-        .map(|(i, header)| {
-            let widest = rows
-                .iter()
-                .map(|row| cell_width(row, i))
-                .max()
-                .unwrap_or(0)
-                .max(width(header));
-            let is_numeric_column = !rows.is_empty()
-                && rows
-                    .iter()
-                    .all(|row| row.get(i).is_some_and(|c| is_numeric(c)));
-            ColumnLayout {
-                width: widest,
-                is_right_aligned: is_numeric_column,
-            }
-        })
-        .collect();
-    push_row(&mut out, &columns, headers.iter().copied());
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(headers);
     for row in rows {
-        push_row(&mut out, &columns, row.iter().map(String::as_str));
+        // A row may have cells for columns that this table leaves out.
+        let cells = row.iter().take(headers.len());
+        table.add_row(cells.map(|cell| printable::line(cell)));
     }
-    out
+    for (index, column) in table.column_iter_mut().enumerate() {
+        column.set_padding((0, 2));
+        let has_number = |row: &Vec<String>| row.get(index).is_some_and(|cell| is_numeric(cell));
+        if rows.iter().all(has_number) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.trim_fmt() + "\n"
 }
 
 /// The columns that a text takes in a terminal.
 pub fn width(text: &str) -> usize {
     text.width()
-}
-
-fn push_row<'a>(out: &mut String, columns: &[ColumnLayout], cells: impl Iterator<Item = &'a str>) {
-    let mut text = String::new();
-    for (column, cell) in columns.iter().zip(cells) {
-        let pad = " ".repeat(column.width.saturating_sub(width(cell)));
-        let _ = if column.is_right_aligned {
-            write!(text, "{pad}{cell}  ")
-        } else {
-            write!(text, "{cell}{pad}  ")
-        };
-    }
-    out.push_str(text.trim_end());
-    out.push('\n');
 }
 
 fn is_numeric(cell: &str) -> bool {
@@ -70,21 +37,12 @@ fn is_numeric(cell: &str) -> bool {
 
 /// `98.4 MB`, with units in powers of ten.
 pub fn bytes(n: u64) -> String {
-    const BYTE_UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
-    let mut value = n as f64;
-    let mut unit = 0;
-    while value >= 1000.0 && unit + 1 < BYTE_UNITS.len() {
-        value /= 1000.0;
-        unit += 1;
-    }
-    if unit == 0 {
-        format!("{n} B")
-    } else {
-        format!("{value:.1} {}", BYTE_UNITS[unit])
-    }
+    ByteSize(n).display().si().to_string()
 }
 
 /// `850 ms`, `12 s`, `3 min 12 s`, `5 h 2 min`, `3 d 4 h`.
+///
+/// Not jiff's printer: none of its styles has both `min` and `s`, which the guides show and scripts read.
 pub fn duration(ms: u64) -> String {
     let s = ms / 1000;
     match s {
@@ -106,15 +64,8 @@ pub fn latency(ms: u64) -> String {
 
 /// Unix milliseconds as UTC, `2026-11-24 12:00:00`.
 pub fn time(ms: u64) -> String {
-    let days = ms / 86_400_000;
-    let second = ms / 1000 % 86_400;
-    let (year, month, day) = izar_common::clock::civil_from_days(days as i64);
-    format!(
-        "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}",
-        second / 3600,
-        second / 60 % 60,
-        second % 60
-    )
+    let time = izar_common::clock::utc_datetime(ms);
+    time.strftime("%F %T").to_string()
 }
 
 /// The first 12 digits of a hash, which are enough to identify a revision.
@@ -203,8 +154,18 @@ mod tests {
     }
 
     #[test]
+    fn a_cell_cannot_forge_a_line_or_a_column() {
+        let rows = vec![vec!["a\nb\x1b".into(), String::new(), "left out".into()]];
+        assert_eq!(
+            table(&["NAME", "X"], &rows),
+            "NAME            X\na\\u000ab\\u001b\n"
+        );
+    }
+
+    #[test]
     fn sizes_durations_and_times_read_well() {
         assert_eq!(bytes(999), "999 B");
+        assert_eq!(bytes(1_000), "1.0 kB");
         assert_eq!(bytes(98_362_432), "98.4 MB");
         assert_eq!(duration(850), "850 ms");
         assert_eq!([850, 2_649].map(latency), ["850 ms", "2.6 s"]);
