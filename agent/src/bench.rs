@@ -8,7 +8,6 @@ pub mod arguments;
 pub mod driver;
 pub mod embeddings;
 pub mod engine;
-pub mod forwarding;
 pub mod interference;
 #[cfg(feature = "cuda-tests")]
 mod kernels;
@@ -32,12 +31,6 @@ pub enum BenchCommand {
     /// Time variants of the GPU's kernels at the shapes of real models, and compare their bits
     #[cfg(feature = "cuda-tests")]
     Kernels(kernels::KernelBenchArgs),
-    #[command(hide = true, disable_help_flag = true)]
-    Quality(forwarding::ForwardedBenchArgs),
-    #[command(hide = true, disable_help_flag = true)]
-    Greedy(forwarding::ForwardedBenchArgs),
-    #[command(hide = true, disable_help_flag = true)]
-    Urgent(forwarding::ForwardedBenchArgs),
 }
 
 /// Runs a measurement and prints the result.
@@ -45,9 +38,6 @@ pub fn run(command: BenchCommand) -> anyhow::Result<()> {
     match command {
         #[cfg(feature = "cuda-tests")]
         BenchCommand::Kernels(options) => kernels::run(&options),
-        BenchCommand::Quality(options) => forwarding::run("quality", options),
-        BenchCommand::Greedy(options) => forwarding::run("greedy", options),
-        BenchCommand::Urgent(options) => forwarding::run("urgent", options),
         BenchCommand::Engine(options) => print_report(
             options.json,
             &engine::measure(&options)?,

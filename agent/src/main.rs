@@ -84,7 +84,7 @@ enum AgentSubcommand {
     },
     /// Carry out one request that needs root; standard input is the socket of the agent's request
     /// (izar-gpu@.service).
-    #[command(hide = true, alias = "remediate")]
+    #[command(hide = true)]
     RepairHelper(izar_agent::repair_helper::RepairHelperArgs),
     /// Test a device with questions whose answers are known.
     Probe(izar_agent::probe::DeviceProbeArgs),

@@ -10,7 +10,6 @@ pub mod erasure_lists;
 mod history;
 mod list;
 mod peppers;
-pub mod progress;
 pub mod source;
 mod verify;
 
@@ -21,32 +20,28 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use clap::{Args, Subcommand};
 use http_body_util::BodyExt;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Bytes;
 use izar_admin_types::ControllerStatus;
 use izar_admin_types::storage::{
     AuditSegmentNames, BackupGaps, Kept, LastBackup, SentBackupReport,
 };
 use izar_backup::{BackupHeader, NEWEST_FORMAT_VERSION, erasure_label, lineage};
-use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT, percent_encode};
+use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::seal::MasterKey;
-use izar_common::wire::level;
 use izar_config::Config;
 use izar_store::location::{BackupLocation, BackupUpload, CompletedUpload, StoredBackup};
 use izar_store::ownership::BackupsByOwnership;
 use izar_store::prune;
+use izar_terminal::progress::start_transfer;
 use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{GlobalArgs, show};
-use progress::TransferProgress;
 pub use verify::{format_models, missing_segments_warning};
 
 /// The timeout for the next chunk, which the controller reads from its disk.
 const BACKUP_CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for the first chunk of a backup with weights: version 0.1.0 first reads all of them to find damaged
-/// files.
-const WEIGHTS_BACKUP_FIRST_CHUNK_TIMEOUT: Duration = MODEL_IMPORT_TIMEOUT;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -176,14 +171,7 @@ async fn create_backup(args: CreateBackupArgs, globals: &GlobalArgs) -> anyhow::
     }
     copy_audit_segments(&admin, &location).await?;
     let path = backup_request_path(&admin, &args, &status, &location).await?;
-    let mut download_stream = ControllerDownloadStream {
-        body: admin.download(&path).await?,
-        next_chunk_timeout: if args.with_models {
-            WEIGHTS_BACKUP_FIRST_CHUNK_TIMEOUT
-        } else {
-            BACKUP_CHUNK_READ_TIMEOUT
-        },
-    };
+    let mut download_stream = ControllerDownloadStream::open(&admin, &path).await?;
     let (header, prefix) = download_stream.read_header().await?;
     // A bucket would replace the files of another history.
     let stored_names = location.names().await?;
@@ -253,18 +241,11 @@ async fn remove_replaced(
 ) -> anyhow::Result<()> {
     let header = &report.header;
     let backups = list_stored(location, args).await?;
-    let mut ownership = match history::fetch_lineage(admin, &backups).await? {
-        Some(mut lineage) => {
-            if let Some(recorded) = &mut lineage.recorded {
-                recorded.names.insert(header.file_name());
-            }
-            BackupsByOwnership::by_lineage(backups, &lineage)
-        }
-        None if args.remove_foreign => {
-            bail!("--remove-foreign needs a controller of version 0.3.0 or later")
-        }
-        None => BackupsByOwnership::by_headers(backups, header),
-    };
+    let mut lineage = history::fetch_lineage(admin, &backups).await?;
+    if let Some(recorded) = &mut lineage.recorded {
+        recorded.names.insert(header.file_name());
+    }
+    let mut ownership = BackupsByOwnership::by_lineage(backups, &lineage);
     report.foreign = ownership.foreign.clone();
     if args.remove_foreign {
         let files = location.names().await?;
@@ -317,25 +298,17 @@ async fn backup_request_path(
     status: &ControllerStatus,
     location: &BackupLocation,
 ) -> anyhow::Result<String> {
-    let mut path = format!("/v1/backup?apart=true&models={}", args.with_models);
-    if status.level < level::FEATURE_LEVEL_2 {
-        if args.incremental {
-            eprintln!("this is a full backup: incremental ones need feature level 2");
-        }
-        return Ok(path);
-    }
-    path += "&chain=true";
-    let mut backups = list_stored(location, args).await?;
-    if let Some(lineage) = history::fetch_lineage(admin, &backups).await? {
-        path += &format!(
-            "&seen={}",
-            history::highest_serial(&lineage, &backups).unwrap_or(0)
-        );
-        let ownership = BackupsByOwnership::by_lineage(backups, &lineage);
-        backups = ownership.all;
-        backups.retain(|backup| !ownership.foreign.contains(&backup.name));
-    }
+    let backups = list_stored(location, args).await?;
+    let lineage = history::fetch_lineage(admin, &backups).await?;
+    let seen = history::highest_serial(&lineage, &backups).unwrap_or(0);
+    let mut path = format!(
+        "/v1/backup?apart=true&models={}&chain=true&seen={seen}",
+        args.with_models
+    );
     if args.incremental {
+        let ownership = BackupsByOwnership::by_lineage(backups, &lineage);
+        let mut backups = ownership.all;
+        backups.retain(|backup| !ownership.foreign.contains(&backup.name));
         let bases = base_candidates(&backups, status, args.with_models);
         path += &format!("&bases={}", percent_encode(&bases.join(",")));
     }
@@ -385,12 +358,7 @@ async fn record_backup(
         taken_ms: report.header.taken_ms,
         applied: report.header.applied,
         kept_as: kept_as.clone(),
-        // Older controllers refuse the field.
-        foreign: report
-            .header
-            .history
-            .is_some()
-            .then_some(report.foreign.len() as u64),
+        foreign: Some(report.foreign.len() as u64),
     };
     admin.post("/v1/backup", &request).await.with_context(|| {
         format!("{kept_as} is stored and complete, but the cluster did not record it")
@@ -450,10 +418,7 @@ async fn store_erasures(
     location: &BackupLocation,
     backup: &BackupHeader,
 ) -> anyhow::Result<String> {
-    let mut download_stream = ControllerDownloadStream {
-        body: admin.download("/v1/backup/erasures").await?,
-        next_chunk_timeout: BACKUP_CHUNK_READ_TIMEOUT,
-    };
+    let mut download_stream = ControllerDownloadStream::open(admin, "/v1/backup/erasures").await?;
     let upload = location
         .begin_upload(&erasure_label::file_name(backup), false)
         .await?;
@@ -469,10 +434,7 @@ pub async fn download(
     location: &BackupLocation,
     name: &str,
 ) -> anyhow::Result<CompletedUpload> {
-    let mut download_stream = ControllerDownloadStream {
-        body: admin.download(path).await?,
-        next_chunk_timeout: BACKUP_CHUNK_READ_TIMEOUT,
-    };
+    let mut download_stream = ControllerDownloadStream::open(admin, path).await?;
     store_download(
         Bytes::new(),
         &mut download_stream,
@@ -499,19 +461,21 @@ async fn store_download(
 
 /// A streamed download from the controller: a backup, an audit segment or a list of erasures.
 struct ControllerDownloadStream {
-    body: Incoming,
-    /// How long the next chunk may take.
-    next_chunk_timeout: Duration,
+    body: izar_http::ResponseBody,
 }
 
 impl ControllerDownloadStream {
+    async fn open(admin: &AdminClient, path: &str) -> anyhow::Result<Self> {
+        let body = admin.download(path).await?;
+        Ok(Self { body })
+    }
+
     /// The next chunk, or `None` at the end.
     async fn next_chunk(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
-            let frame = tokio::time::timeout(self.next_chunk_timeout, self.body.frame())
+            let frame = tokio::time::timeout(BACKUP_CHUNK_READ_TIMEOUT, self.body.frame())
                 .await
                 .context("the controller sent nothing for too long")?;
-            self.next_chunk_timeout = BACKUP_CHUNK_READ_TIMEOUT;
             let Some(frame) = frame else { return Ok(None) };
             // Other frames, such as trailers, are ignored.
             if let Ok(chunk) = frame
@@ -545,10 +509,10 @@ async fn copy_chunks(
     download_stream: &mut ControllerDownloadStream,
     upload: &mut BackupUpload,
 ) -> anyhow::Result<()> {
-    let progress = TransferProgress::start("backing up");
+    let progress = start_transfer("backing up");
     upload.write(prefix).await?;
     while let Some(chunk) = download_stream.next_chunk().await? {
-        progress.counter.add(chunk.len());
+        progress.inc(chunk.len() as u64);
         upload.write(chunk).await?;
     }
     Ok(())

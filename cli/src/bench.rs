@@ -60,15 +60,6 @@ pub enum BenchCommand {
     Filter(filter::WordFilterBenchArgs),
     /// Measure how fast a large audit trail is searched, exported and verified
     Audit(audit::AuditBenchArgs),
-    // These have moved to the program `acceptance`.
-    #[command(hide = true, disable_help_flag = true)]
-    Overload(agent::ForwardedBenchArgs),
-    #[command(hide = true, disable_help_flag = true)]
-    Quality(agent::ForwardedBenchArgs),
-    #[command(hide = true, disable_help_flag = true)]
-    Greedy(agent::ForwardedBenchArgs),
-    #[command(hide = true, disable_help_flag = true)]
-    Urgent(agent::ForwardedBenchArgs),
 }
 
 #[derive(Debug, Args)]
@@ -155,10 +146,6 @@ pub fn run(command: BenchCommand, as_json: bool) -> anyhow::Result<()> {
     let args = match command {
         BenchCommand::Api(args) => args,
         BenchCommand::Engine(args) => return agent::run(args, as_json),
-        BenchCommand::Overload(args) => return agent::run_acceptance("overload", args, as_json),
-        BenchCommand::Quality(args) => return agent::run_acceptance("quality", args, as_json),
-        BenchCommand::Greedy(args) => return agent::run_acceptance("greedy", args, as_json),
-        BenchCommand::Urgent(args) => return agent::run_acceptance("urgent", args, as_json),
         BenchCommand::Audit(args) => return audit::run(&args, as_json),
         BenchCommand::Filter(args) => return filter::run(&args, as_json),
     };

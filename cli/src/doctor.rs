@@ -33,7 +33,6 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use izar_admin_types::WithOldFieldNames;
 use izar_client::admin::AdminClient;
 use izar_config::Config;
 use serde::Serialize;
@@ -124,7 +123,7 @@ pub async fn run(args: DoctorArgs, globals: &GlobalArgs) -> anyhow::Result<ExitC
         .unwrap_or(DoctorVerdict::Ok);
     show::print(
         globals.json,
-        &WithOldFieldNames(serde_json::json!({ "verdict": worst, "findings": findings })),
+        &serde_json::json!({ "verdict": worst, "findings": findings }),
         |_| format_findings(&findings),
     )?;
     Ok(if worst == DoctorVerdict::Failure {

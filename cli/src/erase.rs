@@ -7,8 +7,6 @@ use std::io::{IsTerminal, stderr, stdin, stdout};
 use anyhow::{Context, ensure};
 use clap::Args;
 use izar_admin_types::ErasureSummary;
-use izar_client::admin::AdminClient;
-use serde_json::Value;
 
 use crate::{GlobalArgs, show};
 
@@ -50,10 +48,10 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let admin = globals.admin();
     if !dry_run && confirmation.is_needed(globals.json) {
-        let found = request_erasure(&admin, &path(true)).await?;
+        let found: ErasureSummary = admin.delete(&path(true)).await?;
         confirm(&describe_erased_data(&found), recoverable).await?;
     }
-    let deleted = request_erasure(&admin, &path(dry_run)).await?;
+    let deleted: ErasureSummary = admin.delete(&path(dry_run)).await?;
     show::print(globals.json, &deleted, format_summary)
 }
 
@@ -76,17 +74,6 @@ pub async fn ask(question: &str) -> anyhow::Result<bool> {
     let input = tokio::task::spawn_blocking(|| stdin().lines().next().transpose()).await?;
     let input = input.context("read the answer")?.unwrap_or_default();
     Ok(matches!(input.to_lowercase().trim(), "y" | "yes"))
-}
-
-async fn request_erasure(admin: &AdminClient, path: &str) -> anyhow::Result<ErasureSummary> {
-    let response: Value = admin.delete(path).await?;
-    if response.get("files").is_none() {
-        eprintln!(
-            "warning: this controller is too old to list more than conversations. Erasing a whole tenant or \
-             project also erases its files, knowledge bases, tuning jobs, adapters and audited texts."
-        );
-    }
-    serde_json::from_value(response).context("parse the controller's answer")
 }
 
 fn format_summary(deleted: &ErasureSummary) -> String {

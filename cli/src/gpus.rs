@@ -1,7 +1,6 @@
 //! `izar gpus`: the state of every GPU, and the command that returns one to service.
 
 use clap::{Args, Subcommand};
-use izar_admin_types::WithOldFieldNames;
 use izar_admin_types::gpus::{GpuHealthRecord, GpuListing, ReleasedGpu};
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::{RequiredGpuRepair, UnhealthyGpuPolicy};
@@ -35,9 +34,7 @@ pub async fn run(args: GpusArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     match args.command {
         None | Some(GpusCommand::List) => {
             let gpus: GpuListing = globals.admin().get("/v1/gpus").await?;
-            show::print(globals.json, &WithOldFieldNames(&gpus), |_| {
-                format_listing(&gpus)
-            })
+            show::print(globals.json, &gpus, format_listing)
         }
         Some(GpusCommand::Release { agent, gpu, reason }) => {
             let request = json!({ "agent": agent, "gpu": gpu, "reason": reason });

@@ -89,7 +89,6 @@ pub enum KeysCommand {
         strict: bool,
     },
     /// Remove a revoked key from the list; the records of its requests remain
-    #[command(visible_alias = "delete")]
     Remove(IrreversibleApiKeyArgs),
 }
 
@@ -120,7 +119,6 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
                 "note": note, "max_concurrent": max_concurrent, "project": project,
                 "pair": pair, "policy": policy.into_changes(), "roles": roles,
             });
-            // An older controller refuses fields that it does not know.
             if pending {
                 body["pending"] = true.into();
             }

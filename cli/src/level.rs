@@ -73,12 +73,12 @@ mod tests {
     #[test]
     fn everything_that_keeps_the_level_down_is_named() {
         let text = |level: u16, usable: u16, held_by: &[&str], waits_for: &[&str]| {
-            let json = json!({"level": level, "usable": usable, "newest": 2, "held_by": held_by, "waits_for": waits_for});
+            let json = json!({"level": level, "usable": usable, "newest": 6, "held_by": held_by, "waits_for": waits_for});
             format_level(&serde_json::from_value(json).unwrap())
         };
-        assert_eq!(text(2, 2, &[], &[]), "feature level 2");
-        assert!(text(1, 1, &["c1"], &["a1", "c2"]).contains("of a1 c2, HELD on c1"));
-        assert!(text(1, 1, &[], &[]).ends_with("2 in a few seconds"));
-        assert!(text(2, 1, &[], &[]).ends_with("other site limits features to level 1"));
+        assert_eq!(text(6, 6, &[], &[]), "feature level 6");
+        assert!(text(5, 5, &["c1"], &["a1", "c2"]).contains("of a1 c2, HELD on c1"));
+        assert!(text(5, 5, &[], &[]).ends_with("6 in a few seconds"));
+        assert!(text(6, 5, &[], &[]).ends_with("other site limits features to level 5"));
     }
 }

@@ -8,7 +8,7 @@ use izar_admin_types::audit::RequestRoutingFacts;
 use izar_admin_types::trace::TraceEventKind;
 use izar_admin_types::{
     AgentDetail, AgentList, ReplicaState, RunningTurnList, Standing, TurnExplanation, TurnList,
-    TurnStage, TurnView, WithOldFieldNames, agent_state, calendar,
+    TurnStage, TurnView, agent_state, calendar,
 };
 use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::clock::wall_ms;
@@ -33,7 +33,6 @@ pub enum AgentsCommand {
         agent: String,
     },
     /// Remove an agent that is gone for good from this controller's list; run it on each controller
-    #[command(visible_alias = "forget")]
     Remove {
         /// Name of the agent
         agent: String,
@@ -70,9 +69,7 @@ pub async fn run_agents(command: AgentsCommand, globals: &GlobalArgs) -> anyhow:
     let (agent, cordon_state, outcome) = match command {
         AgentsCommand::List => {
             let agents: AgentList = globals.admin().get("/v1/agents").await?;
-            return show::print(globals.json, &WithOldFieldNames(&agents), |_| {
-                format_agents(&agents)
-            });
+            return show::print(globals.json, &agents, format_agents);
         }
         AgentsCommand::Remove { agent } => {
             let response: Value = globals
@@ -88,7 +85,7 @@ pub async fn run_agents(command: AgentsCommand, globals: &GlobalArgs) -> anyhow:
         AgentsCommand::Drain(args) => return drain::run(args, globals).await,
     };
     let detail = set_cordon_state(&agent, cordon_state, &globals.admin()).await?;
-    show::print(globals.json, &WithOldFieldNames(&detail), |_| {
+    show::print(globals.json, &detail, |_| {
         format!("agent {agent} {outcome}\n")
     })
 }

@@ -127,7 +127,6 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
         } => {
             let path = format!("/v1/deployments/{}/options", percent_encode(&name));
             let mut body = json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt, "idle_after_s": idle_after });
-            // Earlier controllers refuse the field even if it is null.
             if let Some(truncates) = truncate_inputs {
                 body["truncate_inputs"] = truncates.into();
             }

@@ -12,7 +12,7 @@ pub use listing::ResourceKind;
 pub use similar::did_you_mean;
 
 /// The words before an unknown name in a controller's refusal, and what the name may stand for. Refusals
-/// have only a text, and reading it also works with older controllers.
+/// have only a text.
 const UNKNOWN_RESOURCE_ERROR_PATTERNS: [(&str, &[ResourceKind]); 15] = [
     (
         "model: there is no ",

@@ -40,8 +40,7 @@ fn format_store_status(store: &ObjectStoreStatus) -> String {
         (Some(url), _) if store.read_only => {
             format!("{url} is only read, because this is a drill\n")
         }
-        (Some(url), _) if store.active => format!("{url} is in use\n"),
-        (Some(url), _) => format!("{url} takes files from feature level 2; see: izar level\n"),
+        (Some(url), _) => format!("{url} is in use\n"),
     };
     text += &format!("folders: {}\n", store.folders.join(", "));
     text += &format!("files to delete: {}\n", store.pending_deletions);

@@ -90,7 +90,6 @@ pub async fn warn_about_scopes(policy: &Policy, holder: &str, admin: &AdminClien
     else {
         return;
     };
-    // An older controller has no routes.
     let routes: Vec<RouteView> = admin.get("/v1/routes?stale=true").await.unwrap_or_default();
     let deployment_names = deployments
         .iter()

@@ -21,9 +21,9 @@ use izar_config::{Config, drill};
 use izar_consensus::raft::RaftOptions;
 use izar_consensus::raft::rebuild::{StoppedMemberProgress, replay_stopped_member};
 use izar_store::location::{self, BackupLocation};
+use izar_terminal::progress::start_transfer;
 use serde::Serialize;
 
-use crate::backup::progress::TransferProgress;
 use crate::backup::{
     MasterKeyArgs, coverage, erasure_lists, format_models, missing_segments_warning, source,
 };
@@ -203,8 +203,8 @@ pub async fn recover(args: QuorumLossRecoveryArgs, globals: &GlobalArgs) -> anyh
         let erasure_list_name = erasure_label::file_name(&header);
         let has_erasure_list = location.names().await?.contains(&erasure_list_name);
         let store = move || {
-            let progress = TransferProgress::start("backing up");
-            let report_progress = |bytes| progress.counter.add(bytes);
+            let progress = start_transfer("backing up");
+            let report_progress = |bytes: usize| progress.inc(bytes as u64);
             if !has_erasure_list {
                 let write = |out: &mut dyn Write| {
                     out.write_all(&erasure_label::encode(&header))?;

@@ -77,7 +77,7 @@ fn format_status(status: &ControllerStatus) -> String {
         status.applied % RAFT_INDEXES_PER_SITE_LIFE,
         members.join(" "),
         status.version,
-        format_feature_level(status),
+        crate::level::format_level(&status.upgrade),
         status.api.endpoint,
     );
     if let Some(plain) = &status.api.plaintext_endpoint {
@@ -173,14 +173,6 @@ fn format_cache_stats(
     format!("\ncache: {percent} % hits ({hits} of {lookups} since the start){redis}")
 }
 
-/// The feature level. Controllers of version 0.1.0 send only its number.
-fn format_feature_level(status: &ControllerStatus) -> String {
-    match &status.upgrade {
-        Some(upgrade) => crate::level::format_level(upgrade),
-        None => format!("feature level {}", status.level),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -188,7 +180,7 @@ mod tests {
     #[test]
     fn a_lost_quorum_comes_first() {
         let status: ControllerStatus = serde_json::from_value(serde_json::json!({
-            "node": "c1", "version": "0.1.0", "role": "alone", "leader": null, "term": 3, "applied": 9,
+            "node": "c1", "version": "0.5.0", "role": "alone", "leader": null, "term": 3, "applied": 9,
             "members": [{"node": "c1", "address": "127.0.0.1:1"}, {"node": "c2", "address": "127.0.0.1:2"}],
             "api": {"endpoint": "https://127.0.0.1:8443", "plaintext_endpoint": null},
             "agents": [], "deployments": [], "running": 0, "refused": {"peers": 2, "admin": 0},

@@ -12,10 +12,10 @@ use izar_common::chat::PriorityClass;
 use izar_common::clock::wall_ms;
 use izar_common::id::TenantId;
 use izar_store::location::{BackupLocation, CompletedUpload};
+use izar_terminal::progress::start_transfer;
 use serde_json::{Value, json};
 
 use crate::backup::download;
-use crate::backup::progress::TransferProgress;
 use crate::duration::{MS_PER_HOUR, parse_units};
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, erase, policy, project_restore, show};
@@ -251,7 +251,7 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
     }
 }
 
-/// An older controller refuses the field, even as null.
+/// Adds the display name to a request, if one is given.
 fn with_display_name(mut body: Value, name: Option<String>) -> Value {
     if let Some(name) = name {
         body["display_name"] = name.into();
@@ -285,16 +285,17 @@ async fn restore(name: &TenantId, path: PathBuf, globals: &GlobalArgs) -> anyhow
     let file = tokio::fs::File::open(&path)
         .await
         .with_context(|| format!("open {}", path.display()))?;
-    let progress = TransferProgress::start("restoring");
-    let counter = progress.counter.clone();
-    let result = globals
+    let progress = start_transfer("restoring");
+    let counter = progress.clone();
+    let uploaded = globals
         .admin()
         .upload(&format!("/v1/tenants/{name}/backup"), file, move |bytes| {
-            counter.add(bytes)
+            counter.inc(bytes as u64)
         })
-        .await
-        .with_context(|| format!("restore {}", path.display()))?;
-    drop(progress);
+        .await;
+    // The connection may still hold the counter.
+    progress.finish_and_clear();
+    let result = uploaded.with_context(|| format!("restore {}", path.display()))?;
     show::print(globals.json, &result, format_restore_result)
 }
 

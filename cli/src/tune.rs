@@ -34,7 +34,6 @@ pub struct TuneArgs {
 #[derive(Debug, Subcommand)]
 enum TuneCommand {
     /// Train an adapter, and show its loss until it is ready
-    #[command(visible_alias = "start")]
     Create(TuningJobArgs),
     /// List the jobs
     List,

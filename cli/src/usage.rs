@@ -2,7 +2,6 @@
 
 mod bill;
 
-use anyhow::ensure;
 use clap::{Args, Subcommand};
 use izar_admin_types::storage::ErasureProgress;
 use izar_admin_types::{
@@ -65,7 +64,6 @@ pub enum ConversationsCommand {
         user: String,
     },
     /// Erase one of a project's conversations, an end user's, or all of them
-    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the project
         project: String,
@@ -95,7 +93,6 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
     let from = args.from.map(period::first_day);
     let to = args.to.map(period::last_day);
     period::warn_if_empty(&from, &to, true);
-    // An older controller does not know `by`.
     let by = args.monthly.then(|| "month".to_owned());
     let query = query_string(&[
         ("project", args.project.clone()),
@@ -108,17 +105,7 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
         .get(&globals.listing_path(&format!("/v1/usage?{query}")))
         .await?;
     let usage = &mut report.usage;
-    for line in usage.iter_mut().filter(|line| line.tenant.is_none()) {
-        line.tenant = report
-            .tenants
-            .get(line.project.as_str())
-            .and_then(|id| id.parse().ok());
-    }
     if let Some(tenant) = &args.tenant {
-        ensure!(
-            usage.is_empty() || !report.tenants.is_empty(),
-            "--tenant needs a newer controller; use --project"
-        );
         if let Some(project) = &args.project
             && let Some(owner) = report
                 .tenants

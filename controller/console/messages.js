@@ -46,7 +46,6 @@ export function omissions(header) {
 
 /** @param {AuditRecord} entry */
 export function summary({ event, summary: english, record, is_reservation }) {
-  if (is_reservation) english = english.replace(" prompt tokens", " tokens reserved for the prompt");
   if (language === "en") return english || event;
   /** @param {string} path */
   const at = (path) => path.split(".").reduce((inner, name) => Object(inner)[name], record.what);

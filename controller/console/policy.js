@@ -21,7 +21,7 @@ export function operations(allowed) {
   boxes.element.append(h("small", null, t("“documents” opens unmasked originals. “files” includes it.")));
   return converted(boxes, (chosen) => {
     if (chosen.length === OPERATIONS.length) return null;
-    // During an upgrade, the name would be refused.
+    // A name that another one includes is left out.
     return chosen.filter((one) => one !== "documents" || !chosen.includes("files"));
   });
 }

@@ -32,13 +32,7 @@ export const servedModels = async (key) => (may(key, "models") ? (await call("GE
  * The names of the models of a kind other than chat.
  * @param {ServedModel[]} served @param {Kind} kind
  */
-export function namesOfKind(served, kind) {
-  // An older controller names no task, and does not tell rerankers from embedding models.
-  /** @param {ServedModel} model */
-  const mayBe = ({ ready, parent, input_modalities = [] }) =>
-    ready === undefined && !parent && input_modalities.includes("audio") === (kind === "speech");
-  return served.filter((one) => (one.task ? one.task === kind : mayBe(one))).map((one) => one.id);
-}
+export const namesOfKind = (served, kind) => served.filter((one) => one.task === kind).map((one) => one.id);
 
 /** The way on from a page that has no model, for those who can deploy one. @param {State} state */
 export const deployLink = (state) =>

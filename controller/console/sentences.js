@@ -2,7 +2,7 @@
 // Translates a controller's English message into Chinese, with its names, numbers and causes.
 //
 // As in gettext, the English sentence is the key. A code would carry neither the values nor the chain of causes, and
-// agents and older controllers send only text. test_console_chinese.py compares the tables with the Rust source.
+// agents send only text. test_console_chinese.py compares the tables with the Rust source.
 //
 // In a translation, `{0}` repeats a name or a number, and `{*0}` translates that part in turn. Sentences that are
 // joined by a colon or a semicolon need no entry of their own. Of several readings, the most complete one applies.

@@ -15,9 +15,6 @@ export const DETAILS = {
   "is having its GPUs repaired": "正在修复 GPU",
   "is still checking its GPUs": "仍在检查 GPU",
   "is unhealthy ({0})": "状态异常（{*0}）",
-  "is too old for the format {0}; upgrade it": "版本过旧，不支持 {0}，请升级",
-  "is too old for calibrated rounding; upgrade it, or use --rounding plain":
-    "版本过旧，不支持校准舍入，请升级，或把舍入方式设为 plain",
   "cannot use its GPUs ({0})": "无法使用其 GPU（{*0}）",
   "has no GPU": "没有 GPU",
   "has no label {0}": "没有标签 {0}",
@@ -182,7 +179,6 @@ export const DETAILS = {
 
   // Whether a site could carry on alone.
   "the other site does not answer": "对端站点没有响应",
-  "a site runs a version before 0.5.0, which cannot be asked": "有站点的版本低于 0.5.0，无法检查",
   "a controller did not answer in time": "有控制器未及时响应",
   "a controller is slow, or has no quorum": "有控制器响应缓慢，或失去了多数派",
   "it has not received the latest changes": "尚未收到最新的变更",

@@ -33,7 +33,10 @@ export const IMPORTS = {
     "无法访问 {0}（{*1}）。可用 {2} 指定镜像，或用 HTTPS_PROXY 指定代理",
   "connect to {0}": "无法连接 {0}",
   "TLS with {0}": "与 {0} 的 TLS 握手失败",
-  "CONNECT proxy failed": "无法通过代理建立连接",
+  "connect through the proxy {0}": "无法通过代理 {0} 建立连接",
+  "the URL is not valid": "URL 无效",
+  "a name in a URL cannot be `.` or `..`, or have a backslash, so nothing was sent":
+    "URL 中的名称不能是 . 或 ..，也不能包含反斜杠，因此未发送请求",
   "{0} did not answer within {1} s": "{0} 在 {1} 秒内没有响应",
   "{0} answered {1}": "{0} 返回 {1}",
   "try again later": "请稍后重试",

@@ -315,8 +315,6 @@ export const REFUSALS = {
   "its content was in the object store, not in the backup: {0}": "其内容保存在对象存储中，不在备份内：{*0}",
   "project {0} was removed; bring it back first with: izar projects set {1} --tenant {2}":
     "项目 {0} 已被移除，请先在租户 {2} 下重新创建项目 {1}",
-  "this site has settings of its own, so it joins once it is at feature level 5; see: izar level":
-    "本站点已有自己的设置，须达到功能级别 5 后才会加入。请查看 izar level",
   "this site joins once it has repeated the erasures of its restore":
     "本站点恢复后须先重新执行擦除，完成后才会加入",
   "this site still lacks the other site's items, erasures or audit records; wait until `izar sites` shows that it has caught up":

@@ -122,7 +122,6 @@ export const SENTENCES = {
   "8 bits, and the routed experts to 4 (int4-experts)": "8 位，其中路由专家为 4 位（int4-experts）",
   "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8":
     "int4 会把注意力层和共享专家也量化为 4 位；int4-experts 可使其保持 8 位",
-  "{0}, and needs feature level 3 (see izar level)": "{*0}，但需要功能级别 3（见 izar level）",
   "the model has no routed experts, so all its weights get 8 bits": "该模型没有路由专家，所有权重均为 8 位",
   "the model does not fit any connected server: {0}": "在线的服务器都无法容纳该模型：{*0}",
   "the draft model has more than half the size of the model, so answers will hardly be faster; use a smaller one, or --draft ngram":

@@ -45,7 +45,6 @@ fn finding(said: &Value, check: &str) -> (String, String) {
         .flatten()
         .find(|finding| finding["check"] == check);
     let found = found.unwrap_or_else(|| panic!("no `{check}` in {said}"));
-    assert_eq!(found["mend"], found["fix"], "its old name");
     (
         found["verdict"].as_str().unwrap_or_default().to_owned(),
         format!("{} {}", found["found"], found["fix"]),
@@ -285,7 +284,7 @@ fn the_doctor_checks_an_agents_gpus_on_its_server_and_from_a_controller() {
         Ok(())
     });
     let admin = site.admin(1);
-    let forget = || admin.json(&["agents", "forget", "a2"]);
+    let forget = || admin.json(&["agents", "remove", "a2"]);
     let refused = forget().unwrap_err().to_string();
     assert!(
         refused.contains("agent a2 is connected; stop it first"),

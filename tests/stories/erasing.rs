@@ -53,7 +53,7 @@ fn an_erasure_lists_everything_and_asks_at_a_terminal() {
     let from_backup = "only from an earlier backup.";
     for (words, warning) in [
         ("knowledge remove ward --all", from_backup),
-        ("contexts delete default --all", "It cannot be undone."),
+        ("contexts remove default --all", "It cannot be undone."),
         ("tune remove any", from_backup),
     ] {
         person(words, "n", "nothing was erased");

@@ -656,7 +656,6 @@ fn restrictions_on_a_gpu_outlive_its_agent() {
     until("what repairs it to be said", || {
         let gpu = gpu(&site.admin(1), "a1", 3)?;
         ensure!(gpu["repair"] == "restart", "{gpu}");
-        ensure!(gpu["remedy"] == "restart", "its old name: {gpu}");
         Ok(())
     });
     site.finish(&[WORSE, FAULT]);

@@ -259,7 +259,7 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
         "{deployment}"
     );
     let refused = admin
-        .json(&["agents", "forget", &victim])
+        .json(&["agents", "remove", &victim])
         .unwrap_err()
         .to_string();
     assert!(refused.contains("is connected; stop it first"), "{refused}");
@@ -283,7 +283,7 @@ fn answers_of_a_drained_agent_continue_elsewhere() {
         "it serves on"
     );
     let refused = admin
-        .json(&["agents", "forget", other])
+        .json(&["agents", "remove", other])
         .unwrap_err()
         .to_string();
     assert!(refused.contains("with izar agents drain"), "{refused}");

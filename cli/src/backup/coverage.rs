@@ -14,23 +14,13 @@ pub async fn fetch_coverage(
     header: &BackupHeader,
     location: &BackupLocation,
 ) -> anyhow::Result<BackupGaps> {
-    if let Some(sent) = admin
-        .get_if_known::<SentBackupReport>(&format!("/v1/backup/sent/{}", header.nonce))
-        .await?
-    {
-        if let Some(why) = &sent.full_because {
-            eprintln!("this is a full backup: {why}");
-        }
-        return check_stored_segments(sent, location).await;
+    let sent: SentBackupReport = admin
+        .get(&format!("/v1/backup/sent/{}", header.nonce))
+        .await?;
+    if let Some(why) = &sent.full_because {
+        eprintln!("this is a full backup: {why}");
     }
-    eprintln!("this controller is too old to report missing texts; run izar backup verify");
-    let mut coverage = BackupGaps::default();
-    if header.damaged_files > 0 {
-        coverage
-            .missing
-            .push(format!("{} of the model files", header.damaged_files));
-    }
-    Ok(coverage)
+    check_stored_segments(sent, location).await
 }
 
 /// Returns the reported coverage, in which audit segments that are not stored next to the backup count as missing.

@@ -8,18 +8,12 @@ const BACKUP_HISTORY_PATH: &str = "/v1/backup/history";
 /// How far the audit record of a backup may be from the time in its header.
 const BACKUP_AUDIT_RECORD_TIME_MARGIN_MS: u64 = 2 * 86_400_000;
 
-/// Returns the lineage that tells which of `backups` are the site's own, or `None` if the controller is older than
-/// version 0.3.0.
+/// Returns the lineage that tells which of `backups` are the site's own.
 pub async fn fetch_lineage(
     admin: &AdminClient,
     backups: &[StoredBackup],
-) -> anyhow::Result<Option<SiteLineage>> {
-    let Some(lineage) = admin
-        .get_if_known::<SiteLineage>(BACKUP_HISTORY_PATH)
-        .await?
-    else {
-        return Ok(None);
-    };
+) -> anyhow::Result<SiteLineage> {
+    let lineage: SiteLineage = admin.get(BACKUP_HISTORY_PATH).await?;
     let undecided_ms: Vec<_> = backups
         .iter()
         .flat_map(|backup| &backup.header)
@@ -27,17 +21,17 @@ pub async fn fetch_lineage(
         .map(|header| header.taken_ms)
         .collect();
     let Some((first_ms, last_ms)) = undecided_ms.iter().min().zip(undecided_ms.iter().max()) else {
-        return Ok(Some(lineage));
+        return Ok(lineage);
     };
 
     let since_ms = first_ms.saturating_sub(BACKUP_AUDIT_RECORD_TIME_MARGIN_MS);
     let until_ms = last_ms.saturating_add(BACKUP_AUDIT_RECORD_TIME_MARGIN_MS);
     let path = format!("{BACKUP_HISTORY_PATH}?since_ms={since_ms}&until_ms={until_ms}");
     // A damaged trail must not stop backups.
-    Ok(Some(admin.get(&path).await.unwrap_or_else(|error| {
+    Ok(admin.get(&path).await.unwrap_or_else(|error| {
         eprintln!("warning: backups from before feature level 3 stay, because the audit trail cannot be searched for them: {error:#}");
         lineage
-    })))
+    }))
 }
 
 /// The highest serial number among those `backups` that belong to the site's current history.

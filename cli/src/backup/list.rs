@@ -48,7 +48,7 @@ pub(super) async fn run(to: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
         history::fetch_lineage(&globals.admin(), &backups),
     )
     .await;
-    let lineage = response.ok().and_then(Result::ok).flatten();
+    let lineage = response.ok().and_then(Result::ok);
     let foreign = find_foreign(&backups, lineage.as_ref());
     let entries = backups.iter().map(|stored| {
         let bases = stored.base_names(&backups);

@@ -7,8 +7,7 @@ use anyhow::{Context, ensure};
 use izar_backup::chain::SiblingFileOpener;
 use izar_backup::tenant;
 use izar_store::location;
-
-use super::progress::{CountingReader, TransferProgress};
+use izar_terminal::progress::start_transfer;
 
 /// Calls `read` on a blocking thread with the backup's name and a function that opens files in its folder, and shows
 /// the progress.
@@ -33,11 +32,11 @@ pub async fn read_with_progress<T: Send + 'static>(
     let path = file.to_owned();
     // This needs its own thread, because reading may wait for a download on this one.
     let reading = tokio::task::spawn_blocking(move || {
-        let progress = TransferProgress::start(label);
+        let progress = start_transfer(label);
         let (folder, name) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
         let open = |name: &str| -> anyhow::Result<Box<dyn Read>> {
             let input = runtime.block_on(location::open(&format!("{folder}{name}")))?;
-            Ok(Box::new(CountingReader(input, progress.counter.clone())))
+            Ok(Box::new(progress.wrap_read(input)))
         };
         read(name, &open)
     });

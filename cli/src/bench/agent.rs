@@ -31,32 +31,6 @@ pub fn run(args: ForwardedBenchArgs, json: bool) -> anyhow::Result<()> {
     Err(command.exec()).with_context(|| format!("run {}", program.display()))
 }
 
-/// Replaces this process with `acceptance NAME`, which was `izar bench NAME` in an earlier release.
-pub fn run_acceptance(name: &str, args: ForwardedBenchArgs, json: bool) -> anyhow::Result<()> {
-    let program = std::env::current_exe()
-        .context("find this program")?
-        .with_file_name("acceptance");
-    anyhow::ensure!(
-        program.is_file(),
-        "this measurement needs {}; build it with `cargo build --release --workspace --bin acceptance`",
-        program.display()
-    );
-    let mut command = Command::new(&program);
-    match name {
-        // Its --model is a deployment, not a file.
-        "overload" => command
-            .args(json.then_some("--json"))
-            .arg(name)
-            .args(args.arguments),
-        _ => command.arg(name).args(forwarded_arguments(
-            args.arguments,
-            json,
-            fetch_small_model,
-        )?),
-    };
-    Err(command.exec()).with_context(|| format!("run {}", program.display()))
-}
-
 /// Builds the arguments to forward. The model is the small one if none is named, and its name is replaced with the path
 /// that `default_model_path` returns.
 fn forwarded_arguments(

@@ -51,7 +51,7 @@ fn format_entry(entry: &str, archive: &SupportArchive) -> Option<String> {
     };
     let field = |name: &str| fields.get(name).map(field_text).unwrap_or_default();
     let program = field("SYSLOG_IDENTIFIER");
-    // An agent passes on its engines' output this way, and older agents do not mark what follows a request.
+    // An agent passes on its engines' output this way. A journal can reach back to a release that did not mark it.
     let may_quote = program == "izar-agent" && field("_TRANSPORT") == "stdout";
     if may_quote && !archive.has_engine_output {
         return None;

@@ -276,7 +276,7 @@ fn evaluate_peer(peer: &PeerControllerStatus, own_version: &str) -> DoctorFindin
     const PEER_CHECK_NAME: &str = "peer";
     let node = &peer.node;
     let (Some(version), Some(ahead_ms)) = (&peer.version, peer.ahead_ms) else {
-        let fix = "check whether it is running, whether a firewall blocks UDP between the two nodes, and whether it runs a very old version";
+        let fix = "check whether it is running, whether a firewall blocks UDP between the two nodes, and whether its log says that it was refused";
         return DoctorFinding::warning(
             PEER_CHECK_NAME,
             format!("{node} does not report its version and clock"),

@@ -17,8 +17,8 @@ const DAMAGE_FIX_HINT: &str = "check the disk. Izar fetches what another control
 /// Asks a running controller for its damage report.
 pub async fn check_controller(admin: &AdminClient) -> Vec<DoctorFinding> {
     const CHECK_NAME: &str = "stored data";
-    match admin.get_if_known("/v1/damage").await {
-        Ok(damage) => damage.map_or_else(Vec::new, |damage| evaluate(CHECK_NAME, damage)),
+    match admin.get("/v1/damage").await {
+        Ok(damage) => evaluate(CHECK_NAME, damage),
         Err(error) => vec![DoctorFinding::warning(
             CHECK_NAME,
             format!("{error:#}"),

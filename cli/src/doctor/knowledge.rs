@@ -10,7 +10,7 @@ const CHECK_NAME: &str = "knowledge";
 const KNOWLEDGE_MODEL_MISSING_FIX_HINT: &str = "deploy the earlier weights under that name, or with a key of the project run: izar knowledge reindex ID --model MODEL";
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
-    // An older controller lacks the route, and a lost quorum has its own finding.
+    // A lost quorum has its own finding.
     let Ok(KnowledgeBaseList { bases, unreadable }) = admin.get("/v1/knowledge").await else {
         return Vec::new();
     };

@@ -7,7 +7,7 @@ use super::DoctorFinding;
 use crate::master_key::{describe_stage, next_step};
 
 pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
-    // The first release has no such route, and cannot replace its key.
+    // A controller that does not answer has its own finding.
     let status: MasterKeyRotationStatus = admin.get("/v1/master-key").await.ok()?;
     Some(DoctorFinding::warning(
         "master key",

@@ -8,8 +8,8 @@ use super::DoctorFinding;
 const CHECK_NAME: &str = "members";
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
-    match admin.get_if_known("/v1/controllers").await {
-        Ok(list) => list.as_ref().map(evaluate).unwrap_or_default(),
+    match admin.get("/v1/controllers").await {
+        Ok(list) => evaluate(&list),
         Err(error) => {
             let fix = "try again: izar controllers list";
             vec![DoctorFinding::warning(

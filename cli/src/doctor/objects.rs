@@ -10,8 +10,8 @@ const CHECK_NAME: &str = "object store";
 
 /// `None` if the site has no object store.
 pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
-    let store: ObjectStoreStatus = match admin.get_if_known("/v1/objects").await {
-        Ok(store) => store?,
+    let store: ObjectStoreStatus = match admin.get("/v1/objects").await {
+        Ok(store) => store,
         Err(error) => {
             return Some(DoctorFinding::warning(
                 CHECK_NAME,
@@ -43,13 +43,7 @@ pub async fn run_check(admin: &AdminClient) -> Option<DoctorFinding> {
             CHECK_NAME,
             format!("{url} is only read, because this is a drill"),
         )
-    } else if store.active {
-        DoctorFinding::ok(CHECK_NAME, format!("{url} is in use"))
     } else {
-        DoctorFinding::warning(
-            CHECK_NAME,
-            format!("{url} takes files from feature level 2"),
-            "see: izar level",
-        )
+        DoctorFinding::ok(CHECK_NAME, format!("{url} is in use"))
     })
 }

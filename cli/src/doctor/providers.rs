@@ -10,11 +10,13 @@ use crate::providers::masking_gaps;
 const CHECK_NAME: &str = "providers";
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
-    // An older controller has no providers.
-    let providers: Vec<ProviderView> = admin
-        .get("/v1/providers?stale=true")
+    // A controller that does not answer has its own finding.
+    let Ok(providers) = admin
+        .get::<Vec<ProviderView>>("/v1/providers?stale=true")
         .await
-        .unwrap_or_default();
+    else {
+        return Vec::new();
+    };
     let mut findings = Vec::new();
     for provider in providers.iter().filter(|one| one.url.is_some()) {
         let name = &provider.name;

@@ -13,7 +13,7 @@ pub async fn run_check(admin: &AdminClient) -> DoctorFinding {
         Err(error) => DoctorFinding::warning(
             CHECK_NAME,
             format!("{error:#}"),
-            "upgrade the controller if it is older; otherwise check its limits on processes and memory",
+            "check the controller's limits on processes and memory",
         ),
     }
 }

@@ -6,7 +6,7 @@ use izar_client::admin::AdminClient;
 use super::DoctorFinding;
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
-    // An older controller has no routes.
+    // A controller that does not answer has its own finding.
     let routes: Vec<RouteView> = admin.get("/v1/routes?stale=true").await.unwrap_or_default();
     let Ok(providers) = admin
         .get::<Vec<ProviderView>>("/v1/providers?stale=true")

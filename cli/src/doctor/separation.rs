@@ -1,4 +1,4 @@
-//! Checks whether one administrator role is enough to read the data of tenants, as in the first release.
+//! Checks whether one administrator role is enough to read the data of tenants.
 
 use izar_admin_types::access::DutySeparationStatus;
 use izar_client::admin::AdminClient;
@@ -8,7 +8,7 @@ use crate::keys;
 
 const CHECK_NAME: &str = "separation";
 const DUTY_SEPARATION_FIX_HINT: &str =
-    "read docs/administrators.md; once every node is upgraded, run: izar keys separation on";
+    "read docs/administrators.md, and then run: izar keys separation on";
 
 pub async fn run_check(admin: &AdminClient) -> DoctorFinding {
     match admin.get::<DutySeparationStatus>("/v1/separation").await {

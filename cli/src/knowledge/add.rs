@@ -105,9 +105,8 @@ impl DocumentUploader<'_> {
         if let Some(old) = self.find_replaced(&name).await? {
             return self.replace(old, &name, &content).await;
         }
-        let has_same_name = |document: &Value| {
-            document["filename"] == *name && document["attributes"] == self.settings.attributes
-        };
+        let has_same_attributes =
+            |document: &Value| document["attributes"] == self.settings.attributes;
         let filters = format!(
             "{}&file_bytes={}",
             list::filename_filter(&name),
@@ -115,7 +114,7 @@ impl DocumentUploader<'_> {
         );
         let mut pages = self.api.paginate(&self.documents_path, &filters);
         while let Some(mut documents) = pages.next_page().await? {
-            documents.retain(has_same_name);
+            documents.retain(has_same_attributes);
             if let Some(existing) = self.find_copy(documents, &content).await? {
                 return self.keep_existing(existing).await;
             }
@@ -123,7 +122,8 @@ impl DocumentUploader<'_> {
 
         let copy = self.find_duplicate(&content, None).await?;
         let mut same_name = self.list_newest(&list::filename_filter(&name)).await?;
-        same_name.retain(|document| has_same_name(document) && document["status"] != "failed");
+        same_name
+            .retain(|document| has_same_attributes(document) && document["status"] != "failed");
         let document = self.upload(&name, &content, None).await?;
         if matches!(self.settings.replace_mode, DocumentReplaceMode::SameName) {
             eprintln!(
@@ -190,11 +190,6 @@ impl DocumentUploader<'_> {
         name: &str,
         content: &[u8],
     ) -> anyhow::Result<(&'static str, Value)> {
-        // An older controller would add the file beside the other one.
-        ensure!(
-            old["replaces"].is_array(),
-            "this controller is too old to replace a document; upgrade it"
-        );
         let keeps_lifetime = self
             .settings
             .lifetime_s

@@ -70,7 +70,6 @@ async fn try_change(
         "/v1/vector_stores/{store_id}/files/{}",
         json_text(&document["id"])
     );
-    // Older controllers ignore the second field.
     let body = json!({"attributes": attributes, "expected_attributes": previous});
     api.post(&path, &body).await
 }

@@ -48,7 +48,7 @@ pub async fn run(api: &InferenceApiClient, store_id: &str, as_json: bool) -> any
     output.finish()
 }
 
-/// The filter for the documents with a name. Version 0.1.0 ignores it, so callers check what they get.
+/// The filter for the documents with a name.
 pub fn filename_filter(name: &str) -> String {
     format!("&filename_sha256={}", blob::hash(name.as_bytes()))
 }
@@ -61,8 +61,7 @@ pub async fn find_documents(
 ) -> anyhow::Result<Vec<Value>> {
     let mut matches = Vec::from_iter(find_by_id(api, path, name).await?);
     let mut pages = api.paginate(path, &filename_filter(name));
-    while let Some(mut documents) = pages.next_page().await? {
-        documents.retain(|document| document["filename"] == *name);
+    while let Some(documents) = pages.next_page().await? {
         matches.extend(documents);
     }
     Ok(matches)

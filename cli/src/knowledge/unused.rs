@@ -3,8 +3,6 @@
 //! Files for other purposes, such as batches, images and training, are not meant for a knowledge base and are not
 //! listed.
 
-use anyhow::ensure;
-
 use crate::api::{InferenceApiClient, json_table, json_text};
 use crate::{erase, show};
 
@@ -20,11 +18,6 @@ pub async fn run(
     let mut files = Vec::new();
     let mut pages = api.paginate("/v1/files", "&purpose=assistants&unused=true");
     while let Some(page) = pages.next_page().await? {
-        // An older controller ignores the filter, and lists the documents that are in use too.
-        ensure!(
-            page.iter().all(|file| file["unused"] == true),
-            "this controller is too old to say which files are unused; upgrade it"
-        );
         files.extend(page);
     }
     show::print(as_json, &files, |files| {

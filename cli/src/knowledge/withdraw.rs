@@ -1,6 +1,5 @@
 //! `izar knowledge withdraw` and `reinstate`: take a document out of searches, and put it back.
 
-use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::list;
@@ -39,10 +38,6 @@ async fn post_action(
     action: &str,
 ) -> anyhow::Result<Value> {
     let document = list::find_one_document(api, store_id, name).await?;
-    ensure!(
-        document["withdrawn"].is_boolean(),
-        "this controller is too old to {action} a document; upgrade it"
-    );
     let id = json_text(&document["id"]);
     let path = format!("/v1/vector_stores/{store_id}/files/{id}/{action}");
     api.post(&path, &json!({})).await

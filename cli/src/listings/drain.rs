@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use izar_admin_types::{AgentList, DeploymentList, Standing, WithOldFieldNames};
+use izar_admin_types::{AgentList, DeploymentList, Standing};
 use izar_client::admin::percent_encode;
 use serde_json::Value;
 
@@ -62,7 +62,7 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
     };
     let mut detail = set_cordon_state(agent, Some(cordon_state), &admin).await?;
     if args.no_wait {
-        return show::print(globals.json, &WithOldFieldNames(&detail), |_| {
+        return show::print(globals.json, &detail, |_| {
             format!("agent {agent} is being drained\n")
         });
     }
@@ -109,7 +109,7 @@ pub async fn run(args: DrainAgentArgs, globals: &GlobalArgs) -> anyhow::Result<(
             "the drain of agent {agent} was cancelled"
         );
     }
-    show::print(globals.json, &WithOldFieldNames(&detail), |_| {
+    show::print(globals.json, &detail, |_| {
         format!(
             "agent {agent} is empty. Stop it, or return it to service with izar agents uncordon {agent}.\n"
         )

@@ -367,7 +367,7 @@ fn deploy_body(args: &DeployArgs, model: &ClusterModel) -> Value {
         .iter()
         .map(|option| option.split_once('=').unwrap_or((option, "")));
     let has_options = args.no_engine_option || !args.engine_option.is_empty();
-    // A controller of the first release refuses these fields, even if they are null.
+    // These fields are sent only if they are set.
     for (field, value) in [
         ("idle_after_s", json!(args.idle_after)),
         ("draft", json!(args.draft)),

@@ -150,7 +150,6 @@ fn import_body(args: &ModelImportArgs, is_remote: bool) -> anyhow::Result<Value>
         )
     };
     let mut body = json!({ "name": name, "path": path, "sha256": args.sha256, "pre_tokenizer": args.pre_tokenizer, "encrypt": args.encrypt });
-    // A controller of the first release refuses the field, even if it is null.
     if let Some(engine) = &args.engine {
         body["engine"] = json!(engine);
     }

@@ -12,7 +12,6 @@ pub async fn warn_if_model_removed(
     admin: &AdminClient,
     used_removed_model: impl Fn(&KnowledgeBaseView) -> bool,
 ) {
-    // An older controller lacks the route.
     let Ok(KnowledgeBaseList { bases, .. }) = admin.get("/v1/knowledge").await else {
         return;
     };

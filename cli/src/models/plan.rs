@@ -22,7 +22,6 @@ use izar_scheduler::sizing::report::{
     ReplicaLayout, ServerReplicaLayouts, SizingReport, SizingReportOptions,
 };
 use izar_sizing::ModelFootprint;
-use serde_json::Value;
 
 use super::deploy::print_warning;
 use super::source;
@@ -205,17 +204,18 @@ async fn compute_sizing(
 ) -> anyhow::Result<SizingReport> {
     let hardware = match &args.gpus {
         Some(gpus) => vec![gpus.clone()],
-        None => HardwareListing::fetch(&globals.admin())
-            .await
-            .with_context(|| format!("without a cluster, {GPUS_FLAG_HINT}"))?
-            .usable_servers(),
+        None => {
+            HardwareListing::fetch(&globals.admin())
+                .await
+                .with_context(|| format!("without a cluster, {GPUS_FLAG_HINT}"))?
+                .usable_servers
+        }
     };
     let inputs = SizingReportOptions {
         quant: args.quant,
         max_context: args.max_context,
         max_batch: args.max_batch,
         uses_draft_layers: args.draft.as_deref() == Some("mtp"),
-        feature_level: None,
     };
     let draft = match args.draft.as_deref() {
         None | Some("ngram" | "mtp" | "none") => None,
@@ -228,9 +228,7 @@ async fn compute_sizing(
     if let Some(file_bytes) = file_bytes {
         let mut disks: Vec<ModelDiskSpace> = match args.gpus {
             Some(_) => Vec::new(),
-            // A controller of version 0.2.0 lists none.
-            None => serde_json::from_value(fetch_hardware_listing(globals).await?["disks"].take())
-                .unwrap_or_default(),
+            None => HardwareListing::fetch(&globals.admin()).await?.disks,
         };
         for disk in &mut disks {
             disk.needed_bytes = file_bytes;
@@ -265,13 +263,7 @@ fn local_weights_bytes(path: &Path) -> Option<u64> {
 
 /// The kinds of servers that are connected.
 pub async fn fetch_server_hardware(globals: &GlobalArgs) -> anyhow::Result<Vec<ServerDeviceGroup>> {
-    Ok(serde_json::from_value(
-        fetch_hardware_listing(globals).await?["servers"].take(),
-    )?)
-}
-
-async fn fetch_hardware_listing(globals: &GlobalArgs) -> anyhow::Result<Value> {
-    globals.admin().get("/v1/hardware").await
+    Ok(HardwareListing::fetch(&globals.admin()).await?.servers)
 }
 
 fn plan_request_path(args: &ModelPlanArgs) -> String {
@@ -350,13 +342,10 @@ fn format_server(server: &ServerReplicaLayouts, deploy_hint: &DeployCommandHint)
             let command = deploy_hint.format(&format!("{chosen}{cache}"));
             format!("deploy chooses: {chosen}\n{command}")
         }
-        None if layouts.is_empty() => "this --quant needs a GPU".to_owned(),
-        None => {
-            // A controller of version 0.2.0 gives no reason.
-            let why = server.shortfall.as_deref();
-            let why = why.unwrap_or("it needs more memory, or a smaller --max-context");
-            format!("the model does not fit: {why}")
-        }
+        None => match &server.shortfall {
+            Some(why) => format!("the model does not fit: {why}"),
+            None => "this --quant needs a GPU".to_owned(),
+        },
     };
     let split_note = match server.full_context_split {
         Some(split) => format!("\nthe full context needs --split {split}"),

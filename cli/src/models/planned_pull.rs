@@ -76,7 +76,7 @@ impl PlannedPull {
             .fetch_download_plan(hub, pull_options, globals)
             .await?;
         let hardware = HardwareListing::fetch(&admin).await?;
-        let servers = hardware.usable_servers();
+        let servers = hardware.usable_servers;
         // Nothing is known here about the other site's servers, or about memory behind Vulkan.
         let is_known =
             !servers.is_empty() && request.is_at_all_sites && device != ComputeDevice::Wgpu;

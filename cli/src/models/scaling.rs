@@ -23,7 +23,7 @@ pub struct AutoscalingArgs {
 impl AutoscalingArgs {
     pub const FLAG_IDS: [&str; 3] = ["max_replicas", "scale_up_after", "scale_down_after"];
 
-    /// Adds only the flags that were given, because earlier controllers refuse these fields.
+    /// Adds only the flags that were given.
     pub fn add_to(&self, body: &mut Value) {
         for (field, value) in self.request_fields() {
             body[field] = value.into();

@@ -24,11 +24,7 @@ pub async fn warn(admin: &AdminClient, project: &str) {
 
 /// Describes each project that sends unmasked text to a provider, or checks `only` one project.
 pub async fn find(admin: &AdminClient, only: Option<&str>) -> anyhow::Result<Vec<String>> {
-    // An older controller has no providers.
-    let providers: Vec<ProviderView> = admin
-        .get("/v1/providers?stale=true")
-        .await
-        .unwrap_or_default();
+    let providers: Vec<ProviderView> = admin.get("/v1/providers?stale=true").await?;
     let mut providers_by_project: BTreeMap<&ProjectId, Vec<&str>> = BTreeMap::new();
     for provider in &providers {
         for allowed in &provider.projects {

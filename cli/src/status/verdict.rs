@@ -119,7 +119,7 @@ pub fn format_verdict(status: &ControllerStatus, site: &anyhow::Result<SiteHealt
     problems.extend(serving_problems(status, known));
     problems.extend(alert_problems(status, known));
     // Without a model, no controller is ready, and nothing is wrong.
-    if problems.is_empty() && status.ready == Some(false) && wanted_models(status) > 0 {
+    if problems.is_empty() && !status.ready && wanted_models(status) > 0 {
         let text = format!("{} is not ready for requests", status.node);
         problems.push(degraded(text, "izar doctor"));
     }

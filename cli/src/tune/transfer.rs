@@ -20,7 +20,6 @@ pub async fn import(
     model: &str,
     suffix: &str,
 ) -> anyhow::Result<Value> {
-    // The adapter is converted here, because older controllers would ignore its settings.
     let (converter, settings) = peft::open(folder)?;
     // Read all parts before the upload, so that an invalid weight does not look like a broken connection.
     for index in 0..converter.part_count() {
@@ -67,7 +66,7 @@ pub async fn export(api: &InferenceApiClient, adapter: &str, path: &Path) -> any
         .await?;
     let model = match api.get(&format!("/v1/models/{adapter}")).await {
         Ok(model) => model,
-        // Its base model may be undeployed. Older controllers have no list.
+        // Its base model may be undeployed.
         Err(error) => {
             let adapters = api.list_all(ADAPTERS_API_PATH).await.unwrap_or_default();
             adapters
@@ -101,9 +100,7 @@ pub async fn export(api: &InferenceApiClient, adapter: &str, path: &Path) -> any
 /// Says how large an adapter is, if that is why it was refused.
 fn explain_size_refusal(error: anyhow::Error, bytes: usize) -> anyhow::Error {
     let advice = match error.downcast_ref::<ApiErrorResponse>() {
-        Some(ApiErrorResponse { status: 413, .. }) => {
-            "raise the proxy's limit for bodies, or limits.memory_bytes on controllers before 0.4.0"
-        }
+        Some(ApiErrorResponse { status: 413, .. }) => "raise the proxy's limit for bodies",
         Some(ApiErrorResponse { code, .. }) if code == "storage_full" => {
             "all of it must fit into the tenant's storage, which `izar tenants set --context-mib` raises"
         }

@@ -145,12 +145,6 @@ impl AuditSearchEntry {
 
     /// The summary, with what has changed.
     pub fn description(&self) -> String {
-        if self.is_reservation {
-            // `summary` keeps its released words, which programs may parse.
-            return self
-                .summary
-                .replacen(" prompt tokens", " tokens reserved for the prompt", 1);
-        }
         if matches!(self.event.as_str(), "site_loss" | "site_leave") {
             return with_readable_times(&self.summary);
         }

@@ -72,7 +72,7 @@ pub struct TrafficStats {
     pub tokens_per_s: f64,
     /// The speed of the median answer after its first token.
     pub answer_tokens_per_s_p50: Option<f64>,
-    /// Prompt tokens of finished answers that workers found in their prefix caches. Versions before 0.5.0 send none.
+    /// Prompt tokens of finished answers that workers found in their prefix caches.
     #[serde(default)]
     pub prefix_cache_hit_tokens: u64,
     /// The other prompt tokens of those answers.

@@ -23,7 +23,6 @@ pub mod history;
 pub mod knowledge;
 pub mod logs;
 pub mod master_key;
-mod old_names;
 pub mod overview;
 pub mod project_restore;
 pub mod reader;
@@ -64,7 +63,6 @@ pub use deployments::{
     ModelView, ReplicaSplitSetting, ReplicaState, ReplicaView, SamplingDefaultsView,
     ServingOptions, SettingChange,
 };
-pub use old_names::WithOldFieldNames;
 pub use requests::{
     ControllerRequestTrace, MAX_RETAINED_CLOSED_TURNS, RunningTurnList, RunningTurnView,
     TurnExplanation, TurnList, TurnStage, TurnView,
@@ -93,7 +91,7 @@ pub struct ControllerStatus {
     pub level: u16,
     /// What a higher level waits for.
     #[serde(default)]
-    pub upgrade: Option<FeatureLevelStatus>,
+    pub upgrade: FeatureLevelStatus,
     pub members: Vec<RaftMemberView>,
     pub api: ApiEndpoints,
     pub agents: Vec<AgentSummary>,
@@ -126,9 +124,9 @@ pub struct ControllerStatus {
     /// The alarms that this controller raises, by kind, each with its cause.
     #[serde(default)]
     pub alarms: BTreeMap<String, String>,
-    /// What `/readyz` says. Absent before version 0.5.0.
+    /// What `/readyz` says.
     #[serde(default)]
-    pub ready: Option<bool>,
+    pub ready: bool,
     /// This site is new or restored, and has not yet had all that the other site's clients need.
     #[serde(default)]
     pub warming_up: bool,
@@ -168,7 +166,7 @@ pub struct PeerControllerList {
     pub peers: Vec<PeerControllerStatus>,
 }
 
-/// Another controller. Fields are `None` if it did not answer, or is too old for this question.
+/// Another controller. Fields are `None` if it did not answer.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PeerControllerStatus {
     pub node: NodeId,

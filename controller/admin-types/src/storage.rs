@@ -31,7 +31,7 @@ pub struct Kept {
 pub struct ObjectStoreStatus {
     /// Its bucket and prefix, if one is configured.
     pub url: Option<String>,
-    /// New files go there. That needs feature level 2.
+    /// New files go there.
     pub active: bool,
     /// This controller is a copy for a drill, and only reads the store.
     #[serde(default)]

@@ -24,7 +24,7 @@ pub struct RequestTrace {
     pub events: Vec<TraceEvent>,
     /// How many events there were beyond [`EVENTS`].
     pub more: u32,
-    /// What was left out of the request. It is no event, because older controllers refuse unknown ones.
+    /// What was left out of the request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<String>,
     /// The tokens that were proposed for its answers, if any.

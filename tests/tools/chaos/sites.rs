@@ -182,7 +182,7 @@ impl<'a> Disasters<'a> {
             izar(
                 admin,
                 &format!(
-                    "contexts delete default {}",
+                    "contexts remove default {}",
                     erased.replace("/v1/responses/resp_", "ctx_")
                 ),
             )?;

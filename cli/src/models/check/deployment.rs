@@ -106,8 +106,7 @@ impl<'a> DeploymentUnderTest<'a> {
         deployment.setup = DeploymentNumerics::from_view(name, &view, &models);
         deployment.view = Some(view);
 
-        // A controller that honours `X-Izar-Replica` refuses this replica name as unknown. An older one ignores the
-        // header.
+        // If the key may choose a replica, this name is refused as unknown.
         let on_unknown_replica = ModelEvaluationClient {
             replica: Some("-"),
             ..model

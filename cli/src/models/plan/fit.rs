@@ -49,7 +49,6 @@ impl FitEstimate {
             max_context: settings.max_context,
             max_batch: settings.max_batch.map(|requests| requests.clamp(1, 4096)),
             uses_draft_layers: settings.uses_draft_layers,
-            feature_level: None,
         };
         let report = SizingReport::new(footprint, servers, inputs).map_err(|why| anyhow!(why))?;
         let obstacle = find_obstacle(&report, device, settings.cache_bytes);

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use izar_admin_types::WithOldFieldNames;
 use izar_admin_types::gpus::{GpuListing, GpuListingRow, GpuServerStatus, ReleasedGpu};
 use izar_cluster::agents::AgentConnectionPool;
 use izar_common::health::AssignmentGeneration;
@@ -136,12 +135,9 @@ fn find_gpu(
     }
 }
 
-pub async fn list(State(control): ControlApiState) -> Json<WithOldFieldNames<GpuListing>> {
+pub async fn list(State(control): ControlApiState) -> Json<GpuListing> {
     let config = control.deps.raft.config().borrow().clone();
-    Json(WithOldFieldNames(build_listing(
-        &config,
-        &control.deps.agents.fleet(),
-    )))
+    Json(build_listing(&config, &control.deps.agents.fleet()))
 }
 
 pub async fn release(

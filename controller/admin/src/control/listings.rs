@@ -16,7 +16,7 @@ use izar_admin_types::access::RevokedCertificates;
 use izar_admin_types::{
     AgentList, ApiKeyList, ApiKeyView, ControllerStatus, DeploymentList, DeploymentSummary,
     ModelList, ModelView, PeerControllerList, ProjectList, RaftMemberView, RunningTurnList,
-    SnapshotTransferProgress, TenantList, UnreachableMember, WithOldFieldNames,
+    SnapshotTransferProgress, TenantList, UnreachableMember,
 };
 use izar_cluster::peers::query_all;
 use izar_common::id::NodeId;
@@ -116,7 +116,7 @@ impl ControlApi {
             life_number: config.life_number,
             drill: self.is_drill(),
             level,
-            upgrade: Some(self.level_status()),
+            upgrade: self.level_status(),
             members: deps.raft.membership().iter().map(member).collect(),
             api: deps.api_endpoints.clone(),
             agents: fleet
@@ -145,7 +145,7 @@ impl ControlApi {
             refused,
             cache: deps.health.answer_cache_stats(),
             alarms: deps.monitor.alarms(),
-            ready: Some(deps.health.readiness().ready),
+            ready: deps.health.readiness().ready,
             warming_up: deps.raft.state().read(|state| state.is_warming_up()),
             is_leaving: !matches!(
                 config.admission,
@@ -216,16 +216,16 @@ pub async fn deployments(
 }
 
 /// Agents report to each controller separately, so this needs no quorum.
-pub async fn agents(State(control): ControlApiState) -> Json<WithOldFieldNames<AgentList>> {
+pub async fn agents(State(control): ControlApiState) -> Json<AgentList> {
     let config = control.deps.raft.config().borrow().clone();
     let fleet = control.deps.agents.fleet();
-    Json(WithOldFieldNames(AgentList {
+    Json(AgentList {
         agents: fleet
             .agents
             .iter()
             .map(|(id, agent)| describe::agent(id, agent, &config))
             .collect(),
-    }))
+    })
 }
 
 pub async fn tenants(

@@ -384,10 +384,14 @@ fn summarize_event(event: &AuditEvent) -> String {
     };
     match event {
         AuditEvent::TurnOpened { opening } => format!(
-            "{} for {}, {} prompt tokens{}",
+            "{} for {}, {} {}{}",
             opening.details.route,
             opening.deployment,
             opening.prompt_tokens,
+            match opening.provider() {
+                Some(_) => "tokens reserved for the prompt",
+                None => "prompt tokens",
+            },
             describe_hits(&opening.details.hits)
         ),
         AuditEvent::TurnClosed(end) | AuditEvent::TurnCorrected(end) => match &end.outcome {
