@@ -15,9 +15,7 @@ use izar_common::wire::agent::EngineOptions;
 use izar_common::wire::external::ExternalEngineKind;
 use izar_common::wire::pixels::ReceivedJobPixels;
 use izar_common::wire::work::{PROGRESS_REPORT_INTERVAL, WorkerProgress};
-use izar_common::wire::worker::{
-    AGENT_ACCEPTS_PROGRESS_ENV, AgentToWorker, MAX_FAILURE_REASON_CHARS, WorkerToAgent,
-};
+use izar_common::wire::worker::{AgentToWorker, MAX_FAILURE_REASON_CHARS, WorkerToAgent};
 use izar_common::wire::{Extensible, FrameReader, FrameWriter};
 use izar_text::ModelTokenizer;
 use izar_text::grammar::GrammarCompiler;
@@ -250,7 +248,6 @@ impl ExternalWorker<'_> {
                 numerics: NumericsId::NOT_REPRODUCIBLE,
             })
             .await?;
-        let reports_progress = std::env::var_os(AGENT_ACCEPTS_PROGRESS_ENV).is_some();
         let _metrics_task = AbortOnDropHandle::new(tokio::spawn(follow_metrics(engine.clone())));
         let mut probe_task: Option<AbortOnDropHandle<()>> = None;
         let (event_sender, mut event_receiver) = mpsc::channel(WORKER_CHANNEL_CAPACITY);
@@ -290,7 +287,7 @@ impl ExternalWorker<'_> {
                 }
                 _ = tick.tick(), if has_jobs => {
                     let jobs = engine.progress().tick()?;
-                    if reports_progress && !jobs.is_empty() {
+                    if !jobs.is_empty() {
                         self.agent.send(&WorkerToAgent::Progress(Extensible(WorkerProgress { jobs }))).await?;
                     }
                 }

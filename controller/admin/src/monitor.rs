@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future;
-use izar_admin_types::alerts::{ControllerAlarm, ExternalServiceKind};
+use izar_admin_types::alerts::ExternalServiceKind;
 use izar_admin_types::master_key::MasterKeyReport;
 use izar_cluster::agents::AgentConnectionPool;
 use izar_cluster::metrics::{ControllerMetrics, MetricKind};

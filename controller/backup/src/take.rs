@@ -11,7 +11,6 @@ use izar_common::blob;
 use izar_common::clock::wall_ms;
 use izar_common::id::ClusterId;
 use izar_common::seal::MasterKey;
-use izar_common::wire::level;
 use izar_consensus::chunk_pipe::{BlockingChannelWriter, spawn_chunk_writer};
 use izar_consensus::rejoin::RaftSnapshot;
 use izar_disk::{AuditTrailSnapshot, DatabaseReadSnapshot, StoreReader};

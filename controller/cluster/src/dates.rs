@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use izar_common::clock::wall_ms;
 use izar_common::planted_bugs::PlantedBug;
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_consensus::raft::RaftHandle;
 use izar_state::ReplicatedState;
 use izar_state::calendar::format_time;

@@ -15,7 +15,6 @@ mod tasks;
 use std::sync::Arc;
 
 use izar_common::blob;
-use izar_common::wire::level;
 use izar_consensus::raft::{RaftHandle, RaftUnavailableError};
 use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};

@@ -23,10 +23,9 @@ use izar_admin_types::master_key::{
 use izar_common::id::NodeId;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_config::secrets::HeldMasterKeyIds;
 use izar_consensus::raft::RaftHandle;
-use izar_state::ReplicatedState;
 use izar_state::cluster::master_keys::MasterKeyFingerprints;
 use izar_state::command::{Command, CommandReply};
 use tokio::sync::watch;

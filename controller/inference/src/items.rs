@@ -14,7 +14,7 @@ use izar_common::image::{AttachmentSource, MessageAttachment};
 use izar_common::tasks;
 use izar_consensus::raft::RaftHandle;
 use izar_state::base::text::SealedTextId;
-use izar_state::command::{Command, CommandRejection, CommandReply};
+use izar_state::command::{Command, CommandReply};
 use izar_state::items::knowledge_bases::KnowledgeBaseMembership;
 use izar_state::items::{
     ItemCommand, ItemKind, ItemKindDiscriminant, MAX_ITEM_PART_BYTES, PaginationWindow,

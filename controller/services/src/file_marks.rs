@@ -9,7 +9,7 @@ use izar_common::id::ProjectId;
 use izar_consensus::raft::RaftHandle;
 use izar_inference::error::Error;
 use izar_inference::items::ProjectItemStore;
-use izar_state::items::{ItemKind, PaginationWindow};
+use izar_state::items::PaginationWindow;
 use izar_state::partner::leaves::SiteAdmission;
 use tokio::time::{Instant, sleep};
 

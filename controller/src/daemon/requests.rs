@@ -141,7 +141,7 @@ impl RequestPathServices {
         Self {
             tags: FileLookupTagIndexer::new(&handles, raft.clone(), cluster.audit.clone()),
             tuning: TuningService::new(&handles, raft.clone()),
-            transcriber: Transcriber::new(&handles, cluster.agents.clone()),
+            transcriber: Transcriber::new(&handles),
             batches: BatchService::new(&handles, raft.clone(), izar_api::batch_endpoints(&gateway)),
             catalog,
             metrics,

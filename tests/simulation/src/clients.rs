@@ -9,7 +9,6 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::{Hlc, wall_ms};
 use izar_common::id::{ApiKeyId, ContextId, Hash, ItemId, TurnId};
 use izar_common::wire::Extensible;
-use izar_common::wire::level;
 use izar_consensus::raft::on_behalf_of;
 use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::audit::acts::AdminCallActorAndRequest;

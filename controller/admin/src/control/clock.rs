@@ -10,7 +10,7 @@ use izar_common::tasks::spawn_blocking;
 use izar_common::wire::Extensible;
 use izar_state::ReplicatedState;
 use izar_state::calendar::{format_time, parse_time};
-use izar_state::command::{AdminCallEffect, Command};
+use izar_state::command::Command;
 use izar_state::site_date::{
     ClockConfirmation, ReplicatedSiteClock, SiteClockOrAuditExpiryCommand,
 };

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use izar_admin_types::WithDisplayName;
 use izar_common::id::{ProjectId, TenantId};
 use izar_state::access::tenants::{DisplayNameOwner, MAX_DISPLAY_NAME_CHARS};
-use izar_state::command::{Command, CommandRejection};
-use izar_state::{Project, ReplicatedConfig, ReplicatedState, Tenant};
+use izar_state::command::Command;
+use izar_state::{Project, ReplicatedConfig, Tenant};
 
 use super::ControlApi;
 use super::error::Error;

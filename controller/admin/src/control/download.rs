@@ -18,7 +18,6 @@ use izar_hub::{
 };
 use izar_scheduler::sizing::hardware::ServerDeviceGroup;
 use izar_scheduler::sizing::report::{SizingReport, SizingReportOptions};
-use izar_state::ReplicatedState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{oneshot, watch};

@@ -20,7 +20,7 @@ use izar_state::access::authority::CallerAndRequiredScope;
 use izar_state::audit::acts::AdminCallActorAndRequest;
 use izar_state::command::{AdminCallEffect, Command, CommandRejection, CommandReply};
 use izar_state::preconditions::{CommandPrecondition, MAX_ATTEMPTS_ON_CONFLICT};
-use izar_state::{MAX_DEPLOYMENT_REPLICAS, ReplicatedConfig, ReplicatedState};
+use izar_state::{MAX_DEPLOYMENT_REPLICAS, ReplicatedConfig};
 use serde::de::DeserializeOwned;
 
 use super::ControlApi;

@@ -4,12 +4,10 @@
 //! conversation. One person with both roles needs no second step. Otherwise, the security role creates a
 //! key that can do nothing, and the audit role approves it (`keys`).
 
-use std::time::Duration;
-
 use axum::extract::State;
 use axum::{Extension, Json};
 use izar_admin_types::access::{AdminIdentity, DutySeparationStatus};
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_state::access::policy::{ApiOperationScope, Policy};
 use izar_state::access::safeguards::AdminSafeguards;
 use izar_state::command::{AdminCallEffect, Command};

@@ -19,9 +19,7 @@ use izar_admin_types::survival::{LackAcceptance, SurvivalAnswer, SurvivalVerdict
 use izar_cluster::sites::protocol::PartnerStatusQuery;
 use izar_common::id::SiteId;
 use izar_common::seal::WrappedKey;
-use izar_common::wire::level;
-use izar_state::ReplicatedState;
-use izar_state::command::{Command, CommandRejection};
+use izar_state::command::Command;
 use izar_state::sites::PartnerSiteCommand;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};

@@ -246,7 +246,7 @@ impl World {
             tags: runner.file_tagger.clone(),
             knowledge_service: runner.knowledge_service.clone(),
             tuning: runner.tuning.clone(),
-            transcriber: Transcriber::new(&handles, agents.clone()),
+            transcriber: Transcriber::new(&handles),
         };
         let server = crate::ApiServer::new(&handles, parts);
         let stop = shutdown.clone();

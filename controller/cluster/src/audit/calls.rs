@@ -9,9 +9,8 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use izar_common::id::{ApiKeyId, TenantId};
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_consensus::raft::RaftHandle;
-use izar_state::ReplicatedState;
 use izar_state::audit::{AuditCommand, AuditedApiCall};
 use izar_state::command::Command;
 use izar_state::turns::facts::RequestRoutingFacts;

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_consensus::raft::RaftHandle;
-use izar_state::ReplicatedState;
 use izar_state::audit::AuditCommand;
 use izar_state::audit::refusals::{RefusalCounts, RefusalGroup, RefusalGroupCount};
 use izar_state::command::Command;

@@ -2,7 +2,7 @@
 //! controller removes its files.
 
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_consensus::store::AuditSegment;
 use izar_state::ReplicatedState;
 use izar_state::site_date::{

@@ -14,7 +14,6 @@ use izar_common::id::{NodeId, NodeRole};
 use izar_common::quic::{ConnectionProfile, PeerConnectError, PeerConnection};
 use izar_common::seal::PepperRotationSlot;
 use izar_common::tasks;
-use izar_common::wire::level;
 use izar_state::sites::SiteLife;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

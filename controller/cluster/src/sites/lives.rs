@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use izar_common::id::NodeRole;
 use izar_common::wire::level::OLDEST_SERVED_LEVEL;
-use izar_state::ReplicatedState;
 use izar_state::partner::PartnerSite;
 use izar_state::sites::{PartnerSiteCommand, SiteLife};
 use tokio::time::{Instant, sleep};

@@ -8,8 +8,6 @@ use std::time::Duration;
 use izar_admin_types::site_standing::{PartnerStanding, RecoveryPoint, SiteStandingReport};
 use izar_common::clock::wall_ms;
 use izar_common::id::SiteId;
-use izar_common::quic::PeerConnection;
-use izar_common::wire::level;
 use izar_state::ReplicatedState;
 use izar_state::partner::leaves::SiteAdmission;
 use izar_state::sites::{CrossSiteRejection, PartnerSiteCommand};

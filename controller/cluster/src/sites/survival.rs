@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::future::{self, BoxFuture};
 use izar_common::id::Hash;
-use izar_common::wire::level;
 use izar_state::partner::PartnerReplicationFeed;
 use izar_state::{Deployment, ReplicatedConfig, ReplicatedState};
 use serde::Serialize;

@@ -11,15 +11,13 @@ mod tests;
 use std::time::Duration;
 
 use izar_common::tasks::spawn_blocking;
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_consensus::store::StoreReader;
 use izar_state::ReplicatedState;
-use izar_state::sites::feed::ReplicationBacklog;
 use izar_state::sites::trail_return::{TrailReturn, TrailReturnCommand, TrailReturnReceipt};
 use izar_state::sites::{CrossSiteRejection, PartnerSiteCommand};
 use tokio::time::{Instant, sleep};
 
-use super::contacts::PartnerConnection;
 use super::protocol::{PartnerRequest, PartnerRequestError, PartnerResponse};
 use super::{PartnerLinkShared, propose, trail};
 use copies::{CopiedTrailReader, NextPart, WantedRecords};

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
 use futures_util::future;
 use izar_common::durable;
 use izar_common::id::{NodeId, NodeRole};
@@ -17,7 +16,6 @@ use izar_common::quic::{
 };
 use izar_common::seal::MasterKey;
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::level;
 use izar_common::wire::peer::SealedRaftMemberList;
 use izar_state::cluster::members::{RaftMemberStage, RaftMembership};
 use tokio::time::{sleep, timeout};

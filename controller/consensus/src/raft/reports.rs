@@ -15,8 +15,8 @@ use izar_common::id::{Hash, NodeId, NodeRole};
 use izar_common::quic::{
     self, ConnectionProfile, PeerConnection, QuicEndpoint, StreamReceiver, StreamSender,
 };
+use izar_common::wire::WireMessage;
 use izar_common::wire::handshake::StreamKind;
-use izar_common::wire::{WireMessage, level};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

@@ -8,9 +8,7 @@ use std::collections::HashSet;
 use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_common::id::{ContextId, TurnId};
 use izar_common::image::AttachmentSource;
-use izar_common::wire::level;
 use izar_state::ReplicatedState;
-use izar_state::command::CommandRejection;
 use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::turns::TurnOutcome;
 

@@ -8,14 +8,14 @@ use std::time::Duration;
 use izar_admin_types::TurnStage;
 use izar_admin_types::trace::TraceEventKind;
 use izar_common::chat::{FinishReason, TokenUsage};
-use izar_common::wire::{Extensible, level};
+use izar_common::wire::Extensible;
 use izar_hosted::ProviderCall;
 use izar_hosted::events::{self, AnswerUpdate, MAX_ANSWER_BYTES_PER_TOKEN};
 use izar_hosted::losses::PromptTruncation;
+use izar_state::audit;
 use izar_state::command::Command;
+use izar_state::turns::TurnAnswerAuditDetails;
 use izar_state::turns::usage::UnreportedProviderUsage;
-use izar_state::turns::{TurnAnswerAuditDetails, TurnOpening};
-use izar_state::{ReplicatedState, audit};
 use izar_text::answer_parser::AnswerPartKind;
 use tokio::time::{Instant, sleep_until};
 

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use izar_common::chat::{ChatMessage, FinishReason, TokenUsage};
 use izar_common::id::{ContextId, DeploymentId, TurnId};
 use izar_common::tasks;
-use izar_common::wire::level;
 use izar_state::base::text::SealedTextId;
 use izar_state::command::{Command, CommandReply};
 use izar_state::conversations::{ConversationExchange, TurnConversationLink};

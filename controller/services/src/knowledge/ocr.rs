@@ -6,7 +6,6 @@
 use izar_common::chat::{ChatMessage, FinishReason, MessageRole};
 use izar_common::id::DeploymentId;
 use izar_common::image::{AttachmentSource, MessageAttachment};
-use izar_common::wire::level;
 use izar_documents::document::DocumentContent;
 use izar_documents::document::scan::{OcrPageResult, OcrTranscript};
 use izar_documents::reader;
@@ -20,8 +19,6 @@ use izar_inference::job_authorization::BackgroundJobAuthorization;
 use izar_inference::memory::MemoryReservation;
 use izar_inference::models::ResolvedModel;
 use izar_inference::request_context::RequestContext;
-use izar_state::ReplicatedState;
-use izar_state::command::CommandRejection;
 use izar_text::ImageProcessor;
 
 use super::KnowledgeService;

@@ -5,7 +5,6 @@
 //! passages, and goes wherever the original goes. Clients only see originals.
 
 use izar_common::id::ItemId;
-use izar_common::wire::level;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_inference::items::ordered_after;

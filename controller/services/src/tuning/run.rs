@@ -211,28 +211,9 @@ impl<'a> TuningJobRunner<'a> {
             tokens: longest.unwrap_or(0) as u32,
             has_begun,
         }));
-        let too_old = self.tuning.adapters.workers_too_old_for(&request);
-        self.session
-            .avoided_workers
-            .retain(|worker| !too_old.contains(worker));
-        self.session.avoided_workers.extend_from_slice(&too_old);
-
-        let response = self.session.call(request).await;
-        let location = self.session.location.as_ref();
-        let outdated_location = location.filter(|location| too_old.contains(&location.worker));
-        let fit = match (response, outdated_location) {
-            (Ok(FineTuningWorkerResponse::Checked(fit)), _) => fit.0,
-            (Ok(_), _) => return Err(unexpected_response()),
-            (Err(error), None) => return Err(error),
-            // Such a worker still checks each step.
-            (Err(_), Some(_)) if self.prepared.validation_set.is_none() => return Ok(()),
-            (Err(_), Some(location)) => {
-                let reason = format!(
-                    "agent {} is too old for a validation file; upgrade it, or leave the file out",
-                    location.agent
-                );
-                return Err(self.unsuitable_worker_error(reason, has_begun));
-            }
+        let FineTuningWorkerResponse::Checked(Extensible(fit)) = self.session.call(request).await?
+        else {
+            return Err(unexpected_response());
         };
         if let Some(shortage) = fit.shortage {
             let reason = format!(

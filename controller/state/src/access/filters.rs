@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use izar_common::blob;
 use izar_common::id::{Hash, ProjectId};
-use izar_common::wire::{WireMessage, level};
+use izar_common::wire::WireMessage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::ApplyJournal;
 use crate::base::rejection::{CommandRejection, check_capacity};
 use crate::base::rows::{self, ReplicatedRow};
-use crate::filter::{FilterVerdict, WordList};
 use crate::{AuditEvent, ReplicatedState};
 
 /// Word lists per site. Each takes up to 512 KiB in the state, and a few megabytes once it is used.

@@ -7,7 +7,6 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use izar_common::id::DeploymentId;
-use izar_common::wire::level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

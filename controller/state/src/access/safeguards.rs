@@ -3,7 +3,7 @@
 //! They are a row, not a setting of each controller, so that a restored cluster keeps the rules that it
 //! had. A cluster of the first release has no such row.
 
-use izar_common::wire::{Extensible, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::ApplyJournal;

@@ -4,7 +4,7 @@
 //! has the same bytes as in the first release.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Extensible, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

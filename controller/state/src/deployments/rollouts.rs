@@ -4,7 +4,7 @@
 //! it is the operator's, and may work at the other site. `izar_scheduler::planner::rollouts` decides.
 
 use izar_common::id::DeploymentId;
-use izar_common::wire::{Extensible, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;

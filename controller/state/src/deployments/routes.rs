@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{DeploymentId, Hash};
-use izar_common::wire::{Extensible, WireMessage, level};
+use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
 use super::Deployment;

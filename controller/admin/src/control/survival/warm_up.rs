@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use izar_admin_types::ControllerStatus;
 use izar_admin_types::survival::SiteLack;
 use izar_cluster::sites::survival::shared_deployments;
 use izar_inference::health::WarmUpHold;
@@ -50,7 +49,7 @@ impl ControlApi {
         let statuses = self.partner_statuses().await;
         // The other site tells nothing until it has accepted this life.
         let has_substitute = (failing.is_none() && statuses.is_empty())
-            || statuses.iter().any(|one| is_ready(one) && !one.warming_up);
+            || statuses.iter().any(|one| one.ready && !one.warming_up);
         let open = failing.iter().flat_map(|failing| &failing.lacks);
         let open: Vec<_> = open.filter(|lack| !lack.accepted).collect();
         let is_complete = failing.as_ref().is_some_and(|failing| failing.is_complete);
@@ -66,7 +65,7 @@ impl ControlApi {
         });
 
         // Beside a site that serves nothing, no replica seems to be lacking.
-        let is_comparable = statuses.iter().any(is_ready) || self.answers_all_deployments();
+        let is_comparable = statuses.iter().any(|one| one.ready) || self.answers_all_deployments();
         let is_leader = self.deps.raft.leadership().borrow().is_leader;
         if is_leader && is_complete && open.is_empty() && is_comparable {
             // Accepted lacks stay awaited, so that taking an acceptance back has an effect.
@@ -102,9 +101,4 @@ impl ControlApi {
         let mut deployments = shared_deployments(&config);
         deployments.all(|one| one.replicas == 0 || answering.contains(&one.id.to_string()))
     }
-}
-
-/// Whether a controller of the other site takes requests.
-fn is_ready(status: &ControllerStatus) -> bool {
-    status.ready == Some(true)
 }

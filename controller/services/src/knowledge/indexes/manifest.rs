@@ -6,10 +6,8 @@
 use std::sync::Arc;
 
 use izar_common::tasks;
-use izar_common::wire::level;
 use izar_inference::error::Error;
 use izar_search::{IndexParams, SearchIndex, folder};
-use izar_state::ReplicatedState;
 use izar_state::items::ProjectItem;
 
 use super::{KnowledgeBaseIndex, KnowledgeService, offload_io};
