@@ -399,14 +399,6 @@ impl GpuHealthTracker {
             .map(|gpu| gpu.identity.id.clone())
     }
 
-    /// Finds the GPU with an index.
-    pub fn find_by_index(&self, index: u32) -> Option<GpuId> {
-        self.gpus
-            .values()
-            .find(|gpu| gpu.identity.index == index)
-            .map(|gpu| gpu.identity.id.clone())
-    }
-
     /// Applies the restrictions in an assignment. New ones take effect, and missing ones were lifted. Older assignments
     /// are ignored.
     pub fn apply_restrictions(

@@ -132,12 +132,7 @@ impl DatabaseReadSnapshot {
         Ok(last)
     }
 
-    /// Loads the rows that live in memory. The state reads the others from this snapshot.
-    pub fn load_state(&self) -> Result<ReplicatedState> {
-        self.load_state_for(self.state_head_row()?.site)
-    }
-
-    /// Like `load_state`, but without recent turns, usage and nonces, so that it takes little memory.
+    /// Loads the rows that live in memory, except recent turns, usage and nonces, so that it takes little of it.
     pub fn load_outline(&self) -> Result<ReplicatedState> {
         self.load(
             self.state_head_row()?.site,

@@ -137,11 +137,6 @@ impl WordList {
         heading_categories(text).any(|category| !category.pii_kinds.is_empty())
     }
 
-    /// Whether a heading in the text of a list has this verdict.
-    pub fn mentions_verdict(text: &str, verdict: FilterVerdict) -> bool {
-        heading_categories(text).any(|category| category.verdict == verdict)
-    }
-
     pub fn pseudonymizes(&self) -> bool {
         self.categories
             .iter()

@@ -208,10 +208,5 @@ fn git_id(content: &[u8]) -> String {
     let mut hasher = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
     hasher.update(format!("blob {}\0", content.len()).as_bytes());
     hasher.update(content);
-    hasher
-        .finish()
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    data_encoding::HEXLOWER.encode(hasher.finish().as_ref())
 }

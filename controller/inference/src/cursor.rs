@@ -40,8 +40,8 @@ pub struct StreamCursorMacInputs<'a> {
     pub stop_strings: &'a [String],
     pub echo: bool,
     pub choices: u32,
-    /// These decide how the answer is divided into events. Left out if false, as in requests of
-    /// earlier versions.
+    /// These decide how the answer is divided into events. Left out if false, so that the
+    /// controllers of 0.5.0 compute the same hash.
     #[serde(skip_serializing_if = "Not::not")]
     pub inline_reasoning: bool,
     #[serde(skip_serializing_if = "Not::not")]

@@ -137,7 +137,7 @@ pub async fn sent_backup_report(
 ) -> Result<Json<SentBackupReport>, Error> {
     let recent = control.sent_backups.lock().expect(POISONED_LOCK_MESSAGE);
     let found = recent.iter().find(|sent| sent.header.nonce == nonce);
-    // Not 404, which means that the controller is too old for this route.
+    // Not 404, which the command line of 0.5.0 takes for an unknown route.
     let unknown = || Error::Conflict("this controller has not sent that backup recently".into());
     found
         .map(|sent| Json(sent.report.clone()))

@@ -124,10 +124,7 @@ async fn prune_agents(
                 before.saturating_sub(left),
                 Some("it deletes nothing while it fetches a model; try again later"),
             ),
-            None => (
-                0,
-                Some("it is not connected, or older than this controller"),
-            ),
+            None => (0, Some("it is not connected, or did not answer")),
         };
         AgentFilePruneResult {
             agent,

@@ -1,7 +1,7 @@
 //! Names the records that are known to have been written, and that this site lacks.
 //!
 //! The state knows what the other site has announced, and the gaps since feature level 5. The records themselves tell
-//! of older gaps, and of every life that either site has met, also if the other site is too old to announce anything.
+//! of older gaps, and of every life that either site has met.
 
 use std::collections::BTreeMap;
 

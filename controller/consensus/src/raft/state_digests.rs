@@ -7,7 +7,7 @@
 //! - **Rows.** Every member flushes its state at each audit checkpoint, so busy members have digests of the same
 //!   applied indexes. Idle members compare at their last index.
 //! - **The audit tree.** A checkpoint carries its signer's tree, and each member compares that with
-//!   its own tree of the same size. This also works if the signer is too old to publish digests.
+//!   its own tree of the same size.
 
 use std::collections::VecDeque;
 
