@@ -71,7 +71,7 @@ check_free() {
     [ "$free_mib" -ge "$2" ] || refuse "too little disk space: $1 has $free_mib MiB free, but needs $2 MiB$3"
 }
 
-# What models leave free on a disk of this size (docs/model-formats.md#disks).
+# What models leave free on a disk of this size (docs/models.md#disks).
 reserve_mib() {
     local for_log=$(($1 / 4)) nearly_full=$(($1 / 50))
     ((for_log <= 2048)) || for_log=2048
