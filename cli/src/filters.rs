@@ -9,7 +9,7 @@ use izar_admin_types::filters::{
     CategoryHitCount, ProjectWordList, WordListSummaries, WordListSummary, WordListTestResult,
 };
 use izar_client::admin::percent_encode;
-use izar_documents::encoding::Encoding;
+use izar_documents::encoding::{self, Encoding};
 use izar_documents::word_list;
 use izar_state::filter::{FilterDirection, WordList};
 use serde_json::{Value, json};
@@ -17,6 +17,9 @@ use serde_json::{Value, json};
 use crate::names::ResourceKind;
 use crate::providers::masking_gaps;
 use crate::{GlobalArgs, show};
+
+/// How much of a line shows whether its encoding is right.
+const MAX_SAMPLE_CHARS: usize = 40;
 
 #[derive(Debug, Subcommand)]
 pub enum WordFiltersCommand {
@@ -103,6 +106,26 @@ pub fn read_word_list(args: &WordListFileArgs) -> anyhow::Result<(String, Arc<Wo
     let name = args.file.display();
     let bytes = std::fs::read(&args.file).with_context(|| format!("read {name}"))?;
     let text = word_list::decode(&bytes, args.encoding).with_context(|| format!("read {name}"))?;
+    // The guess can be wrong too, so only the user can tell.
+    let guess = encoding::guess(&bytes);
+    if let Some(named) = args.encoding
+        && encoding::decode_as(&bytes, guess).is_ok_and(|guessed| guessed != text)
+    {
+        let sample = text
+            .lines()
+            .find(|line| !line.is_ascii())
+            .unwrap_or_default();
+        eprintln!(
+            "izar: warning: {name} looks like {}; read as {}, it has the line \"{}\". If that is wrong, name another encoding",
+            guess.name(),
+            named.name(),
+            sample
+                .chars()
+                .take(MAX_SAMPLE_CHARS)
+                .collect::<String>()
+                .escape_debug()
+        );
+    }
     WordList::check_size(&text).with_context(|| format!("read {name}"))?;
     let normalized = word_list::normalize(&text);
     let list = WordList::parse_with_line_numbers(&normalized.text, &normalized.source_lines)

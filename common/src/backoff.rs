@@ -56,7 +56,7 @@ mod tests {
         assert_eq!(waits, [200, 400, 800, 1000, 1000]);
         backoff.reset();
         assert_eq!(backoff.next_delay(), ms(200));
-        assert_eq!(backoff.next_jittered_delay(0), ms(400));
-        assert_eq!(backoff.next_jittered_delay(255), ms(400));
+        assert_eq!(backoff.next_jittered_delay(0).as_millis(), 400);
+        assert_eq!(backoff.next_jittered_delay(255).as_millis(), 400);
     }
 }

@@ -100,7 +100,9 @@ class Batches(Cluster):
 
         order = {"input_file_id": batch.input_file_id, "endpoint": CHAT, "completion_window": "24h"}
         for wrong in ({"endpoint": "/v1/files"}, {"completion_window": "1h"}, {"input_file_id": batch.output_file_id}):
-            self.assertRaisesRegex(openai.BadRequestError, *wrong, client.batches.create, **order | wrong)
+            with self.assertRaises(openai.BadRequestError) as refused:
+                client.batches.create(**order | wrong)
+            self.assertIn(refused.exception.param, wrong)
 
     def test_a_bad_request_fails_alone_and_a_bad_file_runs_nothing(self):
         client = self.openai()

@@ -73,9 +73,10 @@ class Simultaneous(Life):
 
         file = add(self.api, store, ("rule.md", b"Wear gloves."))
         together(lambda key: self.command("knowledge", "set", "s5", "rule.md", f"{key}=x"), "abcd")
-        with self.assertRaisesRegex(openai.ConflictError, "changed_meanwhile"):
+        with self.assertRaises(openai.ConflictError) as refused:
             outdated = {"expected_attributes": {"a": "x"}}
             stores.files.update(file.id, vector_store_id=store.id, attributes={}, extra_body=outdated)
+        self.assertEqual(refused.exception.code, "changed_meanwhile")
         attributes = stores.files.retrieve(file.id, vector_store_id=store.id).attributes
         self.assertEqual(attributes, dict.fromkeys("abcd", "x"))
 

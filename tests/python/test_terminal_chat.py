@@ -98,7 +98,7 @@ class Scripts(Chat):
         self.assertEqual(self.questions(), ["门禁密码是 7391。\n五月更换。\n\nWhich code?"] * 4)
 
     def test_a_guessed_encoding_is_named(self):
-        self.assertRegex(self.chat("Q", piped="门禁密码五月更换".encode("gbk"))[1], "read as GBK.*iconv -f GBK")
+        self.assertRegex(self.chat("Q", piped="门禁密码五月更换".encode("gbk"))[1], "read as GBK.*iconv -f ENCODING")
         for text in ("谢谢", "été", "привет"):
             self.assertEqual(self.chat("Q", piped=text.encode())[1], "")
 

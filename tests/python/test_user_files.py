@@ -63,6 +63,9 @@ class UserFiles(Cluster):
         self.addCleanup(self.izar, "filters remove default")
         file.write_bytes(typed.encode("gbk"))
         self.assertIn("--encoding GBK", self.fails(f"filters set default {file}"))
+        file.write_bytes("[secret] block\n保本保息\n内幕交易\n并购方案\n".encode("gbk"))
+        misread = self.run_izar("filters", "test", file, "--encoding", "windows-1252")
+        self.assertIn("looks like GBK", misread.stderr)
         for encoding, options in (("gbk", ["--encoding", "gbk"]), ("utf-16", [])):
             file.write_bytes(typed.encode(encoding))
             self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file, *options).stderr)

@@ -239,7 +239,14 @@ fn each_library_has_one_home() {
         ("bytesize", &["cli/terminal/src/show", "agent/src/inspect"]),
         ("indicatif", &["cli/terminal/src/progress"]),
         ("shlex", &["cli/dev/src"]),
-        ("data_encoding", &["common/src/id", "common/src/seal"]),
+        (
+            "data_encoding",
+            &[
+                "common/src/id",
+                "common/src/seal",
+                "controller/hub/src/repository",
+            ],
+        ),
         ("rcgen", &["common/src/tls"]),
         ("x509_parser", &["common/src/tls"]),
         ("bincode", &["common/src/wire"]),

@@ -59,15 +59,15 @@ fn the_level_rises_only_when_the_last_hold_is_released() {
 }
 
 #[test]
-fn a_new_site_makes_its_first_change_at_the_served_level_despite_holds_and_a_missing_controller() {
+fn a_new_site_makes_its_first_change_at_the_served_level_despite_holds() {
     let _machine = izar_tests::shared();
     let mut site = Site::new(3, false);
-    for node in ["c1", "c2"] {
+    for node in ["c1", "c2", "c3"] {
         std::fs::create_dir_all(site.data(node)).unwrap();
         std::fs::write(site.data(node).join("hold-level"), "").unwrap();
-        site.start("izar-controller", node);
     }
-    until("a key", || site.admin(1).create_key(&[]));
+    site.start_controllers();
+    site.admin(1).create_key(&[]).unwrap();
     assert_eq!(level(&site, 1)["usable"], OLDEST_SERVED_LEVEL);
     site.finish(&[]);
 }

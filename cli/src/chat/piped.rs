@@ -97,7 +97,7 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     if encoding::unicode_encoding(bytes).is_none() {
         let name = encoding::guess(bytes).name();
         eprintln!(
-            "warning: standard input is not UTF-8, and was read as {name}; to be sure, convert it first, as with `iconv -f {name} -t UTF-8`"
+            "warning: standard input is not UTF-8, and was read as {name}; if that is wrong, convert it first with `iconv -f ENCODING -t UTF-8`"
         );
     }
     Ok(text)

@@ -236,6 +236,10 @@ impl HubClient {
                     retry_after: retry::parse_retry_after(header(response, "retry-after"), limit),
                 })
             }
+            (407, _) => anyhow!(
+                "the proxy answered {}; check its user and password",
+                response.status()
+            ),
             (_, "GatedRepo") => anyhow!(
                 "the model is gated; accept its terms on its page at {}, and {token_advice}",
                 origin(url)

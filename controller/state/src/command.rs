@@ -4,6 +4,7 @@
 //! same result on every member. Commands travel in batches: one fsync serves many requests.
 
 pub(crate) mod footprint;
+mod served_level;
 
 use izar_common::clock::Hlc;
 use izar_common::health::gpu::{GpuHealthHold, GpuRepairAction, GpuRepairOutcome};

@@ -99,7 +99,7 @@ pub fn must_be_bit_identical(one: &TextLogprobs, other: &TextLogprobs) -> bool {
 }
 
 impl QuantizationCoarseness {
-    /// The largest distance that this quantization explains. docs/model-formats.md has the measurements.
+    /// The largest distance that this quantization explains. docs/routes.md has the measurements.
     pub fn max_distance(self) -> f64 {
         match self {
             Self::Negligible => 0.0002,

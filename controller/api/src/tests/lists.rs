@@ -1,8 +1,6 @@
 //! Filtered lists of files whose tags are not made yet.
 
 use izar_config::limits::ApiLimits;
-use izar_state::cluster::level::ProgramVersion;
-use izar_state::command::Command;
 
 use super::world::{KEY, World, until};
 
@@ -18,14 +16,6 @@ async fn a_filter_is_refused_until_it_can_use_the_index() {
         world.request("GET", &path, Some(KEY), "").await
     };
     let count = async |purpose| list(purpose).await.json()["data"].as_array().unwrap().len();
-
-    // Nothing is tagged before an upgrade is final, so waiting would not help.
-    assert_eq!(count("user_data").await, 1);
-    let report = Command::ReportProgram {
-        program: ProgramVersion::current(),
-        members: world.raft.membership().nodes(),
-    };
-    world.raft.propose(report).await.unwrap();
 
     assert_eq!(count("assistants").await, 256);
     let refused = list("user_data").await;

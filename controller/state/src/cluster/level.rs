@@ -21,8 +21,6 @@ use super::LocalSiteOperationalState;
 pub use crate::base::head::ProgramVersion;
 use crate::base::journal::ApplyJournal;
 use crate::base::rows::{self, ReplicatedRow};
-use crate::command::Command;
-use crate::sites::PartnerSiteCommand;
 use crate::{AuditEvent, ReplicatedState};
 
 /// The program version that one controller runs.
@@ -76,35 +74,6 @@ impl ReplicatedState {
         self.shared_feature_level() >= OLDEST_SERVED_LEVEL
     }
 
-    /// What `node` can propose next to bring the site to the level at which it serves.
-    ///
-    /// The handshake admits no controller or partner that knows less, so nobody is asked, and no hold counts. But once
-    /// the site's members have been changed, `apply` waits for the report of each.
-    pub fn next_step_to_served_level(&self, node: &NodeId) -> Option<Command> {
-        if self.is_at_served_level() {
-            return None;
-        }
-        if self.level() >= OLDEST_SERVED_LEVEL {
-            return Some(Command::Sites(PartnerSiteCommand::Level(
-                OLDEST_SERVED_LEVEL,
-            )));
-        }
-        let has_reported = self.members().is_some() && self.agrees_to_served_level(node);
-        (!has_reported).then(|| Command::ReportProgram {
-            program: ProgramVersion {
-                level: OLDEST_SERVED_LEVEL,
-                ..ProgramVersion::current()
-            },
-            members: vec![node.clone()],
-        })
-    }
-
-    /// Whether the last report of `node` lets the site rise to the level at which it serves.
-    pub fn agrees_to_served_level(&self, node: &NodeId) -> bool {
-        let program = self.cluster.programs.get(node);
-        program.is_some_and(|program| program.level >= OLDEST_SERVED_LEVEL)
-    }
-
     /// Records what a controller runs; `members` are all controllers of the site.
     pub(crate) fn report_program(
         &mut self,
@@ -155,7 +124,7 @@ mod tests {
     use izar_common::clock::Hlc;
 
     use super::*;
-    use crate::command::CommandBatch;
+    use crate::command::{Command, CommandBatch};
     use crate::turns::ControllerIncarnation;
 
     fn report(state: &mut ReplicatedState, node: &str, level: u16) {
