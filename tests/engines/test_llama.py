@@ -70,8 +70,9 @@ class Llama(Real):
         self.izar(f"models import {self.gguf} --name secret --encrypt")
         self.deploy("secret --engine llama --max-batch 1 --max-context 512 --engine-option threads=1")
         self.check_chats()
-        with self.assertRaisesRegex(openai.BadRequestError, "min_tokens"):
+        with self.assertRaises(openai.BadRequestError) as refused:
             self.chat(min_tokens=3)
+        self.assertIn("min_tokens", refused.exception.response.text)
 
     def test_streams_survive_kills_and_stops(self):
         self.deploy(f"{self.MODEL} --engine llama --replicas 2 --max-context 256 --engine-option threads=1")

@@ -153,11 +153,8 @@ class Probes(Case):
     def test_a_sound_a100_passes_with_timings(self):
         self.assertFalse(any("wgmma.mma_async" in module for module in self.check_sound_card("A100:80:81920")))
 
-    def test_a_sound_h200_passes(self):
-        self.assertFalse(any("wgmma.mma_async" in module for module in self.check_sound_card("H200:90:81920")))
-
-    def test_the_tiles_with_wgmma_pass_too(self):
-        compiled = self.check_sound_card("H200:90:81920", IZAR_KERNELS=str(pathlib.Path(__file__).with_name("wgmma")))
+    def test_a_sound_h200_passes_with_wgmma(self):
+        compiled = self.check_sound_card("H200:90:81920")
         modules = [module for module in compiled if "wgmma.mma_async" in module]
         names = {re.search(r"\.entry (\w+)_", module)[1] for module in modules}
         self.assertEqual(names, {"matmul", "flash_attend"})

@@ -456,5 +456,7 @@ class RealModel(Guarded):
 
         self.example.kill()
         self.example.wait()
-        self.assertRaisesRegex(openai.InternalServerError, "guard_unavailable", self.chat)
+        with self.assertRaises(openai.InternalServerError) as refused:
+            self.chat()
+        self.assertEqual(refused.exception.code, "guard_unavailable")
         self.assertTrue(self.plain(named))
