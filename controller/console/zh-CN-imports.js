@@ -41,6 +41,8 @@ export const IMPORTS = {
   "{0} answered {1}": "{0} 返回 {1}",
   "try again later": "请稍后重试",
   "check that the proxy and the firewall allow this host": "请确认代理和防火墙允许访问该主机",
+  "the proxy answered {0}": "代理返回 {0}",
+  "check its user and password": "请检查代理的用户名和密码",
   "the model is gated; accept its terms on its page at {0}, and {1}":
     "该模型需要授权。请在 {0} 的模型页面接受条款，并{*1}",
   "the model was not found ({0}); check its name and revision, and if it is private or gated, {1}":
