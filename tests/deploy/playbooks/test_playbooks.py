@@ -511,7 +511,7 @@ class Playbooks(unittest.TestCase):
 
     def drained(self, refusal="", planned=0, blocked="", **variables):
         """How a drain of a1 ends, and which requests the controllers got."""
-        workers = [{"agent": "a1", "state": "ready", "retiring": False}] * planned
+        workers = [{"agent": "a1", "state": "ready", "retiring": False, "immovable_answers": 0}] * planned
         model = {"name": "qwen", "wanted": 1, "unmet": blocked, "blocked": blocked, "workers": workers}
         listed = json.dumps({"agents": [], "deployments": [model]})
         self.izar(f"""echo "$*" >> {self.folder}/asked
