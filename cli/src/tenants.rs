@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use izar_admin_types::storage::{RestoredItemCounts, TenantRestoreResult};
-use izar_admin_types::{Project, ProjectList, Tenant, TenantList, WithDisplayName};
+use izar_admin_types::{Project, ProjectList, TenantList, TenantView, WithDisplayName};
 use izar_backup::tenant;
 use izar_client::admin::percent_encode;
 use izar_common::chat::PriorityClass;
@@ -56,6 +56,10 @@ pub struct TenantArgs {
     /// master key [default: none]
     #[arg(long, value_name = "LABEL")]
     kms_key: Option<String>,
+    /// Let its projects share one prefix cache. A hit then tells one project that another has sent
+    /// the same prompt [default: false]
+    #[arg(long, value_name = "BOOL")]
+    share_prefix_cache: Option<bool>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -173,7 +177,7 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
         "KMS KEY",
         "DISPLAY NAME",
     ];
-    let row = |tenant: &WithDisplayName<Tenant>| {
+    let row = |TenantView { named: tenant, .. }: &TenantView| {
         let t = &tenant.settings;
         vec![
             t.id.to_string(),
@@ -185,6 +189,15 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
             show::or_dash(t.kms_key.as_ref()),
             tenant.display_name.clone().unwrap_or_default(),
         ]
+    };
+    let table = |tenants: &[TenantView]| {
+        let rows: Vec<_> = tenants.iter().map(row).collect();
+        let mut text = show::table(&TENANT_TABLE_HEADERS, &rows);
+        for tenant in tenants.iter().filter(|tenant| tenant.share_prefix_cache) {
+            let id = &tenant.named.settings.id;
+            text += &format!("the projects of tenant {id} share one prefix cache\n");
+        }
+        text
     };
     let is_create = matches!(command, TenantsCommand::Create(_));
     match command {
@@ -199,23 +212,26 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
                 storage,
                 replicated,
                 kms_key,
+                share_prefix_cache,
             } = args;
             let body = json!({
                 "weight": weight, "time_zone": time_zone,
                 "context_hours": context_hours, "context_mib": context_mib, "storage": storage,
                 "replicated": replicated, "kms_key": kms_key,
             });
-            let body = with_display_name(body, display_name);
+            let mut body = with_display_name(body, display_name);
+            if let Some(is_shared) = share_prefix_cache {
+                body["share_prefix_cache"] = is_shared.into();
+            }
             let path = format!("/v1/tenants/{}", percent_encode(&name));
             let tenants_before = ResourceKind::TENANT.list(&globals.admin()).await;
-            let tenant: WithDisplayName<Tenant> = globals.admin().put(&path, &body).await?;
+            let tenant: TenantView = globals.admin().put(&path, &body).await?;
             tenants_before.warn_if_similar(&name);
             if is_create {
                 tenants_before.warn_if_exists(&name);
             }
             show::print(globals.json, &tenant, |t| {
-                tenants_before.describe_outcome(&name, t)
-                    + &show::table(&TENANT_TABLE_HEADERS, &[row(t)])
+                tenants_before.describe_outcome(&name, t) + &table(std::slice::from_ref(t))
             })
         }
         TenantsCommand::Backup { name, to } => backup(&name, &to, globals).await,
@@ -241,12 +257,7 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
                 .admin()
                 .get(&globals.listing_path("/v1/tenants"))
                 .await?;
-            show::print(globals.json, &tenants, |tenants| {
-                show::table(
-                    &TENANT_TABLE_HEADERS,
-                    &tenants.tenants.iter().map(row).collect::<Vec<_>>(),
-                )
-            })
+            show::print(globals.json, &tenants, |list| table(&list.tenants))
         }
     }
 }

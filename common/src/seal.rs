@@ -278,22 +278,6 @@ impl HmacPepper {
     pub fn sealed_request_key(&self) -> MasterKey {
         MasterKey::from_bytes(self.keyed_hash_of(&[b"capsules of streams"]).0)
     }
-    /// Returns the salt of a tenant's prefix blocks. Every controller computes the same one; nobody
-    /// can without the pepper.
-    pub fn cache_salt(&self, tenant: &TenantId) -> [u8; 16] {
-        // No API key begins like this, so a salt is never the start of a key's hash.
-        let Hash(hash) = self.keyed_hash(&format!("prefix cache of tenant {tenant}"));
-        *hash.first_chunk().expect("a hash has 32 bytes")
-    }
-    /// Returns the salt of a tenant's prefix cache at a provider. It leaves the site, so it reveals neither
-    /// [`Self::cache_salt`] nor the salt at another provider.
-    pub fn provider_cache_salt(&self, provider: &str, tenant: &TenantId) -> Hash {
-        self.keyed_hash_of(&[
-            b"prefix cache at a provider",
-            provider.as_bytes(),
-            tenant.as_str().as_bytes(),
-        ])
-    }
 }
 
 impl std::fmt::Debug for HmacPepper {
@@ -486,37 +470,6 @@ mod tests {
         assert_eq!(
             MasterKey::from_bytes([1; 32]).open(b"t", &sealed).unwrap(),
             b"izar"
-        );
-    }
-
-    #[test]
-    fn a_providers_cache_salt_depends_on_pepper_provider_and_tenant() {
-        let salt = |pepper: u8, provider: &str, tenant: &str| {
-            HmacPepper::from_bytes([pepper; 32])
-                .provider_cache_salt(provider, &TenantId::new(tenant).unwrap())
-        };
-        let first = salt(1, "old", "bank");
-        assert_eq!(salt(1, "old", "bank"), first);
-        assert_ne!(salt(2, "old", "bank"), first);
-        assert_ne!(salt(1, "new", "bank"), first);
-        assert_ne!(salt(1, "old", "shop"), first);
-    }
-
-    #[test]
-    fn cache_salts_depend_only_on_tenant_and_pepper() {
-        let pepper = HmacPepper::from_bytes([1; 32]);
-        let tenant = |name| TenantId::new(name).unwrap();
-        assert_eq!(
-            pepper.cache_salt(&tenant("bank")),
-            HmacPepper::from_bytes([1; 32]).cache_salt(&tenant("bank"))
-        );
-        assert_ne!(
-            pepper.cache_salt(&tenant("bank")),
-            pepper.cache_salt(&tenant("shop"))
-        );
-        assert_ne!(
-            pepper.cache_salt(&tenant("bank")),
-            HmacPepper::from_bytes([2; 32]).cache_salt(&tenant("bank"))
         );
     }
 

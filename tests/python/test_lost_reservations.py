@@ -42,6 +42,8 @@ class LostReservations(Cluster):
         self.assertIn('"error"', "".join(rest))
         self.recover()
         body = {"model": "echo", "prompt": "Hi", "max_tokens": 4000, "stream": True}
-        for headers, status in (running, 429), (restarted, 200), (frozen, 200):
+        # It would wait until the running answer returns its reservation.
+        hurried = running | {"X-Izar-Deadline-Ms": "500"}
+        for headers, status in (hurried, 429), (restarted, 200), (frozen, 200):
             with self.http.stream("POST", f"{self.endpoints[0]}/v1/completions", headers=headers, json=body) as answer:
                 self.assertEqual(answer.status_code, status)

@@ -386,7 +386,7 @@ class Hosted(Hosting):
         with self.anthropic().messages.stream(messages=said("天气？"), **ask) as stream:
             message = stream.get_final_message()
         self.assertEqual((message.content[0].thinking, message.content[1].input), ("想一想", {"city": "北京"}))
-        self.assertEqual((message.model, message.usage.input_tokens, message.usage.output_tokens), (self.NAME, 8, 7))
+        self.assertEqual((message.model, message.usage.input_tokens, message.usage.output_tokens), (self.NAME, 11, 7))
 
     def test_only_listed_fields_leave_and_only_after_the_record(self):
         def script():
@@ -548,8 +548,7 @@ class Hosted(Hosting):
             ("far", (200, quoted), 503, "something other"),
             ("far", begun, 503, "cut its stream"),
             ("far", begun + [hosted.event({}, "insufficient_system_resource")], 503, "overloaded"),
-            ("far", calls("weather", '{"a": "x'), 503, "no JSON object"),
-            ("far", calls("delete_all", "{}"), 503, "does not offer"),
+            ("far", calls("", "{}"), 503, "tool call without"),
             ("far", [hosted.event({}, "tool_calls")], 503, "tool call without"),
             ("far", itertools.cycle(begun), 503, "much longer"),
         ]:

@@ -328,6 +328,7 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
         .chain(row_of_tags())
         .chain(crate::golden_bytes::routes::rows())
         .chain(crate::golden_bytes::bills::decision())
+        .chain(crate::golden_bytes::commands::prefix_cache_decision())
         .collect();
     let of_histories = crate::golden_bytes::histories::rows().into_iter();
     rows.extend(of_histories.filter(|row| KINDS[usize::from(row.key[0])] == "history"));

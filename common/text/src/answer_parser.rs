@@ -38,6 +38,16 @@ pub enum AnswerPartKind {
     Arguments(u32),
 }
 
+/// The arguments of a whole call for a reader that needs a JSON object. Anything else is wrapped in one, under the key
+/// that Anthropic recommends, so that it is not lost, and no tool takes it for a call without arguments.
+pub fn arguments_object(arguments: &str) -> serde_json::Value {
+    match serde_json::from_str(arguments) {
+        Ok(object @ serde_json::Value::Object(_)) => object,
+        _ if arguments.trim().is_empty() => serde_json::json!({}),
+        _ => serde_json::json!({"INVALID_JSON": arguments}),
+    }
+}
+
 /// A piece of an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AnswerPart {

@@ -276,7 +276,18 @@ pub struct CreatedApiKey {
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TenantList {
-    pub tenants: Vec<WithDisplayName<Tenant>>,
+    pub tenants: Vec<TenantView>,
+}
+
+/// A tenant with the settings that are stored beside it.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
+pub struct TenantView {
+    #[serde(flatten)]
+    pub named: WithDisplayName<Tenant>,
+    /// Whether its projects share one prefix cache. Left out if they do not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub share_prefix_cache: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -67,6 +67,7 @@ impl RequestMiddleware {
             metric_labels,
             urgency: RequestUrgency::default(),
             may_use_cache: headers::allows_cache(request.headers()),
+            accepts_short_answer: true,
             user: None,
         };
         let (mut parts, body) = request.into_parts();

@@ -58,7 +58,7 @@ pub struct HostedChatRequest<'a> {
     pub frequency_penalty: Option<f32>,
     pub presence_penalty: Option<f32>,
     pub seed: Option<u64>,
-    /// The tenant's secret for this provider. It is sent only where tenants would share a prefix cache.
+    /// The project's secret for this provider. It is sent only where it can divide a prefix cache.
     pub cache_salt: &'a str,
     pub thinking: ThinkingOptions,
 }
@@ -224,7 +224,13 @@ fn message_json<'a>(
     }
     if !message.calls.is_empty() {
         let calls = message.calls.iter().map(|call| {
-            let function = json!({"name": call.name, "arguments": call.arguments});
+            // Servers parse earlier arguments, and would refuse the request that tells the model of its mistake.
+            let arguments = if crate::events::is_json_object(&call.arguments) {
+                call.arguments.clone()
+            } else {
+                izar_text::answer_parser::arguments_object(&call.arguments).to_string()
+            };
+            let function = json!({"name": call.name, "arguments": arguments});
             json!({"id": call_ids.numbered_id(&call.id), "type": "function", "function": function})
         });
         object["tool_calls"] = calls.collect();

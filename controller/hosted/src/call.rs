@@ -122,12 +122,7 @@ impl<'a> ProviderCall<'a> {
 
     /// See [`ChatStreamParser::usage`].
     pub fn usage(&self, prompt: TokenEstimate) -> (TokenUsage, u32) {
-        let (mut usage, estimated_tokens) = self.parser.usage(prompt);
-        // The count could tell a tenant what another one has asked.
-        if self.model.rules.shares_prefix_cache {
-            usage.cached_tokens = 0;
-        }
-        (usage, estimated_tokens)
+        self.parser.usage(prompt)
     }
 
     /// What the provider itself has counted. It is not for clients. A zero means that it has not said.

@@ -56,8 +56,10 @@ pub enum Error {
     ProviderFailed,
     #[error("broke the answer off, because it is overloaded")]
     Overloaded,
-    #[error("sent a tool call without a name, or whose arguments are no JSON object")]
+    #[error("sent a tool call without a name")]
     MalformedToolCall,
+    #[error("called a strict or forced tool with arguments that are no JSON object")]
+    BrokenArguments,
     #[error("called a tool with empty arguments, which does not conform to the tool's schema")]
     EmptyArguments,
     #[error("called a tool that the request does not offer")]
@@ -70,6 +72,26 @@ pub enum Error {
     DamagedPlaceholder,
     #[error("sent a much longer answer than was asked for")]
     TooLarge,
+}
+
+impl Error {
+    /// Whether the answer has arrived whole, and the model has written something that the client must not get.
+    pub fn is_model_mistake(self) -> bool {
+        matches!(
+            self,
+            Self::BrokenArguments
+                | Self::EmptyArguments
+                | Self::UnknownTool
+                | Self::MissingToolCall
+                | Self::SchemaViolation
+                | Self::DamagedPlaceholder
+        )
+    }
+}
+
+/// Whether the arguments of a call are a JSON object.
+pub fn is_json_object(arguments: &str) -> bool {
+    arguments.trim_start().starts_with('{') && serde_json::from_str::<IgnoredAny>(arguments).is_ok()
 }
 
 /// Takes the bytes of a stream in any pieces, and returns updates.
@@ -396,9 +418,7 @@ impl ChatStreamParser {
             } else {
                 call.arguments
             };
-            let is_object = arguments.trim_start().starts_with('{')
-                && serde_json::from_str::<IgnoredAny>(&arguments).is_ok();
-            if call.name.is_empty() || (end == ProviderFinishReason::Stop && !is_object) {
+            if call.name.is_empty() {
                 return Err(Error::MalformedToolCall);
             }
             pieces.extend([

@@ -12,6 +12,7 @@ mod jobs;
 mod outcome;
 mod pseudonyms;
 mod pump;
+pub(crate) mod quota_wait;
 pub(crate) mod record;
 mod repeat;
 mod reservation;

@@ -94,6 +94,14 @@ impl ApiCaller {
         self.policies().into_iter().any(Policy::has_quota)
     }
 
+    /// Whether its key or its project has a daily quota of tokens.
+    pub fn has_token_quota(&self) -> bool {
+        let policies = self.policies();
+        policies
+            .iter()
+            .any(|policy| policy.tokens_per_day.is_some())
+    }
+
     /// Whether both its key and its project allow an operation.
     pub fn is_allowed(&self, operation: ApiOperationScope) -> bool {
         self.policies()

@@ -46,6 +46,7 @@ pub mod output;
 pub mod parts;
 pub mod permits;
 pub mod pools;
+mod prefix_cache;
 pub mod provisional;
 mod queues;
 pub mod quota;

@@ -272,6 +272,11 @@ impl<K: Eq + Hash + Clone> KeyedSemaphore<K> {
         }
     }
 
+    /// Whether any task has a permit of `key`, or waits for one.
+    pub fn is_in_use(&self, key: &K) -> bool {
+        self.lock().owners.contains_key(key)
+    }
+
     fn lock(&self) -> MutexGuard<'_, KeyedSemaphoreState<K>> {
         self.0
             .lock()

@@ -1,6 +1,7 @@
 //! Counts requests that have no turn, uses up nonces, and shows clients their quotas and usage.
 //! `state/turns/quota` enforces them.
 
+use izar_common::chat::PriorityClass;
 use izar_consensus::raft::RaftHandle;
 use izar_state::calendar::{ZonedDay, ZonedDayCache};
 use izar_state::command::{Command, CommandRejection, CommandReply};
@@ -10,11 +11,14 @@ use izar_state::turns::usage::{CalendarDay, QuotaAccountId, UsageCounts};
 
 use crate::auth::ApiCaller;
 use crate::error::Error;
+use crate::permits::KeyedSemaphore;
 
 /// Counts requests, and reports what callers have used.
 pub struct QuotaAccounting {
     pub(crate) raft: RaftHandle,
     pub(crate) calendar: ZonedDayCache,
+    /// The requests that wait for reserved tokens. The first of each queue has its only permit.
+    pub(crate) queues: KeyedSemaphore<(QuotaAccountId, PriorityClass)>,
 }
 
 impl QuotaAccounting {
@@ -28,14 +32,24 @@ impl QuotaAccounting {
 
     /// The error for a rejected request. It is made here, because only this handle knows when the caller's day ends.
     pub(crate) fn rejection_error(&self, caller: &ApiCaller, rejection: CommandRejection) -> Error {
-        match rejection {
-            CommandRejection::Quota(
-                daily @ (QuotaExceeded::Calls { .. } | QuotaExceeded::Tokens { .. }),
-            ) => Error::QuotaExhausted {
+        let CommandRejection::Quota(
+            daily @ (QuotaExceeded::Calls { .. } | QuotaExceeded::Tokens { .. }),
+        ) = rejection
+        else {
+            return rejection.into();
+        };
+        let (today, retry_after_s) = self.today(caller);
+        let now_ms = self.raft.clock().now().ms();
+        let state = self.raft.state();
+        match state.read(|state| state.token_shortage(&daily, today.day, now_ms)) {
+            Some(shortage) if shortage.is_held_here || shortage.is_held_by_partner => {
+                let account = shortage.account;
+                CommandRejection::Quota(QuotaExceeded::Reserved { account }).into()
+            }
+            _ => Error::QuotaExhausted {
                 reason: daily.to_string(),
-                retry_after_s: self.today(caller).1,
+                retry_after_s,
             },
-            other => other.into(),
         }
     }
 
@@ -61,15 +75,12 @@ impl QuotaAccounting {
             .read(|state| accounts.map(|account| state.account_usage(&account, day)))
     }
 
-    /// The tokens that the caller can still reserve today; `None` without such a quota.
+    /// The tokens that the caller has not used today, whatever is reserved; `None` without such a quota.
     pub fn tokens_left(&self, caller: &ApiCaller) -> Option<u64> {
-        let limits = caller.policies().map(|policy| policy.tokens_per_day);
-        limits.iter().flatten().next()?;
-        let usage = self.usage_on_day(caller, self.today(caller).0.day);
-        let left = |(limit, usage): (Option<u64>, UsageCounts)| {
-            Some(limit?.saturating_sub(usage.tokens()))
-        };
-        limits.into_iter().zip(usage).filter_map(left).min()
+        let (today, _) = self.today(caller);
+        self.raft
+            .state()
+            .read(|state| state.unused_tokens(&caller.key.id, today.day))
     }
 
     /// Counts a request that opens no turn against rate limits, and uses up its nonce. After a signed

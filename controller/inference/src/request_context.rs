@@ -24,6 +24,8 @@ pub struct RequestContext {
     pub urgency: RequestUrgency,
     /// Whether the client accepts an answer from the answer cache.
     pub may_use_cache: bool,
+    /// Whether a quota that is used up may shorten the answer. Otherwise the request fails, and can be sent again.
+    pub accepts_short_answer: bool,
     /// The end user: from the configured header or, once the body is parsed, from its field.
     pub user: Option<EndUserNameHash>,
 }
@@ -59,6 +61,7 @@ impl RequestContext {
                 deadline: None,
             },
             may_use_cache: false,
+            accepts_short_answer: false,
             user: None,
         }
     }

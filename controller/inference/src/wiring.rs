@@ -156,6 +156,7 @@ impl InferenceHandles {
         let quotas = Arc::new(QuotaAccounting {
             raft: raft.clone(),
             calendar: ZonedDayCache::default(),
+            queues: KeyedSemaphore::new(usize::MAX),
         });
         let models = Arc::new(ModelResolver {
             raft: raft.clone(),

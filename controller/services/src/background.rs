@@ -129,7 +129,7 @@ impl BackgroundRequestService {
         &self,
         caller: ApiCaller,
         request: RawBackgroundRequest,
-        admitted: Box<AdmittedRequest>,
+        mut admitted: Box<AdmittedRequest>,
         metadata: AnswerMetadata,
     ) -> Result<TurnId, Error> {
         if let Some(blocked) = admitted.blocked_error() {
@@ -141,7 +141,7 @@ impl BackgroundRequestService {
                 .err()
                 .unwrap_or(blocked));
         }
-        match self.inference.precheck_opening(&admitted).await {
+        match self.inference.precheck_opening(&mut admitted) {
             // The request has just been counted against the rate limit. From here on, such limits only delay it.
             Ok(()) | Err(Error::RateLimited { .. }) => {}
             Err(error) => return Err(error),

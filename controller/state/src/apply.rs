@@ -355,6 +355,9 @@ impl ReplicatedState {
             Command::SetDisplayName { of, name } => {
                 self.set_display_name(journal, of, name.clone())
             }
+            Command::SharePrefixCache { tenant, is_shared } => {
+                self.share_prefix_cache(journal, tenant, *is_shared)
+            }
             Command::AdoptTurn(opening) => self.adopt_turn(journal, opening),
             Command::ResealSecrets(secrets) => {
                 secrets

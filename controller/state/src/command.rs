@@ -11,7 +11,9 @@ use izar_common::health::gpu::{GpuHealthHold, GpuRepairAction, GpuRepairOutcome}
 use izar_common::id::{ApiKeyId, DeploymentId, GpuId, Hash, NodeId, ProjectId, TenantId, TurnId};
 use izar_common::manifest::ModelManifest;
 use izar_common::tls::Revocation;
-use izar_common::wire::level::{FEATURE_LEVEL_1, FEATURE_LEVEL_2, FEATURE_LEVEL_5};
+use izar_common::wire::level::{
+    FEATURE_LEVEL_1, FEATURE_LEVEL_2, FEATURE_LEVEL_5, FEATURE_LEVEL_6,
+};
 use izar_common::wire::peer::raw_bytes;
 use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
@@ -314,6 +316,11 @@ pub enum Command {
         expected: Vec<CommandPrecondition>,
         command: Box<Command>,
     },
+    /// Lets the projects of a tenant share one prefix cache, or separates them again.
+    SharePrefixCache {
+        tenant: TenantId,
+        is_shared: bool,
+    },
 }
 
 /// What a call of the admin API does.
@@ -394,7 +401,6 @@ impl Command {
             | Command::RegisterModel(_)
             | Command::Erasures(_)
             | Command::SubmitForUser { .. }
-            | Command::SetOptions { .. }
             | Command::Deploy(_)
             | Command::Redeploy { .. }
             | Command::ClearCache(_)
@@ -409,12 +415,17 @@ impl Command {
             | Command::SetGuard { .. }
             | Command::SetDisplayName { .. }
             | Command::SetProviderAccess { .. }
-            | Command::SetRoute { .. }
+            | Command::SetRoute { route: None, .. }
             | Command::SetSafeguards(_)
             | Command::SetRollout { .. } => FEATURE_LEVEL_5,
             // A site with old data may need these to rise to the level at which it serves.
             Command::ReportProgram { .. } | Command::Readmit { .. } => FEATURE_LEVEL_1,
             Command::SetMembers(_) => FEATURE_LEVEL_2,
+            Command::SharePrefixCache { .. } => FEATURE_LEVEL_6,
+            Command::SetOptions { new, .. } => new.options.level(),
+            Command::SetRoute {
+                route: Some(route), ..
+            } => route.level(),
             Command::Sites(command) => command.level(),
             Command::History(command) => command.level(),
             Command::Alerts(command) => command.level(),

@@ -13,6 +13,7 @@ pub mod quota;
 pub mod quota_shares;
 pub mod release;
 pub(crate) mod remote;
+pub mod shortage;
 pub mod usage;
 pub mod user;
 

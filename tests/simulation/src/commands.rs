@@ -69,6 +69,7 @@ commands! {
     RemoveFilter => Drawn(Draw::remove_filter),
     SetSafeguards => Drawn(Draw::set_safeguards),
     SetDisplayName => Drawn(Draw::set_display_name),
+    SharePrefixCache => Drawn(Draw::share_prefix_cache),
     SetGuard => Drawn(Draw::set_guard),
     SetProviderAccess => Drawn(Draw::set_provider_access),
     ClearCache => Clients,

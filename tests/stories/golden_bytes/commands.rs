@@ -91,6 +91,9 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::StopBackground { .. } => "stop-background",
         Command::Administer { .. } => "administer",
         Command::Expire => "expire",
+        Command::SetOptions { new, .. } if new.options.trust_token_ids.is_some() => {
+            "set-options-token-ids"
+        }
         Command::SetOptions { .. } => "set-options",
         Command::SetRollout { .. } => "set-rollout",
         Command::Scale(_) => "scale",
@@ -100,11 +103,15 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::ClearCache(_) => "clear-cache",
         Command::SetSafeguards(_) => "set-safeguards",
         Command::SetDisplayName { .. } => "set-display-name",
+        Command::SharePrefixCache { .. } => "share-prefix-cache",
         Command::SetGuard { .. } => "set-guard",
         Command::SetProviderAccess { .. } => "set-provider-access",
         Command::SetRoute {
             route: Some(route), ..
         } if !route.also_hosted.is_empty() => "set-route-to-servers",
+        Command::SetRoute {
+            route: Some(route), ..
+        } if route.truncate_inputs => "set-route-truncating",
         Command::SetRoute { .. } => "set-route",
         Command::SetMembers(_) => "set-members",
         Command::SetNote { .. } => "set-note",
@@ -167,6 +174,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain(super::routes::commands())
         .chain([super::routes::refusal()])
         .chain(super::routes::of_level_4())
+        .chain(super::routes::of_level_6())
         .chain([super::routes::note_truncation()])
         .chain([izar_state::fixture::count_refusals(7, 60_000)])
         .chain(super::objects::commands())
@@ -177,6 +185,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([super::scaling::scale(), super::rollouts::set_rollout()])
         .chain([super::bills::set_display_name()])
         .chain([super::bills::release_tokens()])
+        .chain([share_prefix_cache()])
         .chain([super::joining::join()])
         .chain([super::concurrent::if_unchanged()])
         .chain([set_options(name("echo"))])
@@ -803,6 +812,20 @@ pub fn master_key_commands() -> [Command; 2] {
 }
 
 /// Turns separation on.
+fn share_prefix_cache() -> Command {
+    Command::SharePrefixCache {
+        tenant: name("default"),
+        is_shared: true,
+    }
+}
+
+/// The decision to share a prefix cache.
+pub fn prefix_cache_decision() -> Option<izar_state::base::rows::EncodedRow> {
+    let mut state = izar_state::ReplicatedState::new(name("east"));
+    izar_state::fixture::apply(&mut state, vec![share_prefix_cache()]);
+    state.rows().last()
+}
+
 pub fn set_safeguards() -> Command {
     Command::SetSafeguards(Extensible(AdminSafeguards { separation: true }))
 }

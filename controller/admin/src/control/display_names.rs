@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use izar_admin_types::WithDisplayName;
+use izar_admin_types::{TenantView, WithDisplayName};
 use izar_common::id::{ProjectId, TenantId};
 use izar_state::access::tenants::{DisplayNameOwner, MAX_DISPLAY_NAME_CHARS};
 use izar_state::command::Command;
@@ -33,10 +33,14 @@ impl ControlApi {
         Ok(Some(Command::SetDisplayName { of: owner, name }))
     }
 
-    pub(super) fn tenant_view(&self, tenant: &Tenant) -> WithDisplayName<Tenant> {
-        WithDisplayName {
-            settings: tenant.clone(),
-            display_name: self.display_name(&DisplayNameOwner::Tenant(tenant.id.clone())),
+    pub(super) fn tenant_view(&self, tenant: &Tenant) -> TenantView {
+        let state = self.deps.raft.state();
+        TenantView {
+            named: WithDisplayName {
+                settings: tenant.clone(),
+                display_name: self.display_name(&DisplayNameOwner::Tenant(tenant.id.clone())),
+            },
+            share_prefix_cache: state.read(|state| state.shares_prefix_cache(&tenant.id)),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use izar_admin_types::WithDisplayName;
+use izar_admin_types::{TenantView, WithDisplayName};
 use izar_cluster::kms;
 use izar_common::chat::PriorityClass;
 use izar_common::id::{ProjectId, TenantId};
@@ -42,6 +42,8 @@ pub struct PutTenant {
     replicated: Option<PartnerReplicationMode>,
     /// The label of a key in the KMS, or `none`.
     kms_key: Option<String>,
+    /// Whether its projects share one prefix cache, and so can tell what the others have asked.
+    share_prefix_cache: Option<bool>,
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
@@ -66,7 +68,7 @@ pub async fn put_tenant(
     State(control): ControlApiState,
     Path(name): Path<String>,
     body: UnreadJsonBody<PutTenant>,
-) -> Result<Json<WithDisplayName<Tenant>>, Error> {
+) -> Result<Json<TenantView>, Error> {
     let id = TenantId::new(&name).map_err(|e| Error::Invalid(format!("name: {e}")))?;
     let request = read_json(body).await?;
     control.check_replication_mode(request.replicated)?;
@@ -129,6 +131,14 @@ async fn change_tenant(
         .await?;
     if let Some(command) = display_name_command {
         control.propose(command).await?;
+    }
+    if let Some(is_shared) = request.share_prefix_cache
+        && is_shared != control.tenant_view(&tenant).share_prefix_cache
+    {
+        let tenant = tenant.id.clone();
+        control
+            .propose(Command::SharePrefixCache { tenant, is_shared })
+            .await?;
     }
     Ok(tenant)
 }

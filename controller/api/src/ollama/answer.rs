@@ -11,7 +11,7 @@ use izar_inference::output::{
     StreamEventWriter,
 };
 use izar_state::calendar::format_time;
-use izar_text::answer_parser::AnswerPartKind;
+use izar_text::answer_parser::{AnswerPartKind, arguments_object};
 use serde_json::{Value, json};
 
 use crate::openai::logprobs;
@@ -85,9 +85,12 @@ impl OllamaAnswerWriter {
             choice,
         );
         let call_json = |(index, call): (u32, &AnswerToolCall)| {
-            let arguments = match call.arguments.trim() {
-                "" if self.ending.finish == FinishReason::Stop => json!({}),
-                text => serde_json::from_str(text).ok().filter(Value::is_object)?,
+            let arguments = if self.ending.finish == FinishReason::Stop && !self.ending.filtered {
+                arguments_object(&call.arguments)
+            } else {
+                serde_json::from_str(&call.arguments)
+                    .ok()
+                    .filter(Value::is_object)?
             };
             let function = json!({"index": index, "name": call.name, "arguments": arguments});
             Some(

@@ -127,6 +127,7 @@ pub(super) async fn admit_stored(
         },
         // Its headers are not stored.
         may_use_cache: false,
+        accepts_short_answer: true,
         user,
     };
     admit_background(

@@ -49,7 +49,6 @@ pub fn resolve_seed_and_identity(
         .is_some();
     let uses_cache = ctx.may_use_cache
         && !is_prompt_rejected
-        && generation_plan.quota_max_tokens.is_none()
         && !options.shows_special_tokens
         && cacheable::is_cacheable(caller.project.cache, options, sampling);
     let cacheable = uses_cache.then(|| {
@@ -101,9 +100,8 @@ pub fn resolve_seed_and_identity(
     )?;
     // The quota's limit is applied after the cursor's MAC is computed, so that the other site can resume the stream
     // without knowing it.
-    if let Some(quota_max_tokens) = generation_plan.quota_max_tokens {
-        sampling.max_tokens = quota_max_tokens;
-        options.omissions.add("max_tokens", "quota");
+    if let Some(quota_limit) = &generation_plan.quota_limit {
+        sampling.max_tokens = quota_limit.max_tokens();
     }
     check_repeatable(
         turn_kind,

@@ -1,63 +1,170 @@
-//! Limits an answer to what a daily quota can still reserve, if the client has set no limit.
+//! Limits an answer to the unused tokens of a daily quota, if the client has set no limit.
 //!
-//! Such a request would reserve the rest of the context, which a small quota never has. It gets half of what
-//! remains instead, so that another request can run beside it.
+//! Such a request would reserve the rest of the context, which a small quota never has. Reservations never lower the
+//! limit: `answer::quota_wait` waits for them, and then asks again, because they may have been used meanwhile.
 
-use super::NewOrExistingTurn;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+
+use super::{AdmittedRequest, NewOrExistingTurn};
 use crate::InferenceService;
 use crate::auth::ApiCaller;
+use crate::error::Error;
 use crate::input::GenerationOptions;
+use crate::omissions::OmittedRequestFields;
 
-/// The tokens that a request would reserve from a daily quota.
-pub struct QuotaTokenDemand<'a> {
-    pub prompt_tokens: usize,
-    pub max_tokens: u32,
-    pub options: &'a GenerationOptions,
+/// The `max_tokens` of an answer that a quota may shorten. Its clones show what the turn's task has decided.
+#[derive(Debug, Clone)]
+pub struct QuotaLimit {
+    /// The limit without a quota.
+    full: u32,
+    current: Arc<AtomicU32>,
 }
 
-/// Returns a lower `max_tokens` for each choice, if the request needs one. A repeated or resumed turn keeps the limit
-/// in its record.
-pub async fn lowered_max_tokens(
-    inference: &InferenceService,
-    caller: &ApiCaller,
-    turn_kind: &NewOrExistingTurn,
-    requested: QuotaTokenDemand<'_>,
-) -> Option<u32> {
-    if requested.options.max_tokens.is_some() {
-        return None;
+/// The tokens that a request would reserve from a daily quota.
+pub struct QuotaTokenDemand {
+    pub prompt_tokens: u64,
+    pub choice_count: u32,
+    pub min_tokens: u32,
+    pub max_tokens: u32,
+}
+
+impl QuotaLimit {
+    /// `None` if the client has set a limit, or has no token quota.
+    pub(crate) fn for_new_turn(
+        caller: &ApiCaller,
+        options: &GenerationOptions,
+        max_tokens: u32,
+    ) -> Option<Self> {
+        (options.max_tokens.is_none() && caller.has_token_quota())
+            .then(|| Self::new(max_tokens, max_tokens))
     }
-    let tokens_left = inference.quotas.tokens_left(caller);
-    if let Some(id) = turn_kind.existing_turn() {
+
+    /// Like [`Self::for_new_turn`]. A repeated or resumed turn keeps the limit in its record.
+    pub(crate) async fn for_turn(
+        inference: &InferenceService,
+        caller: &ApiCaller,
+        turn_kind: &NewOrExistingTurn,
+        options: &GenerationOptions,
+        demand: QuotaTokenDemand,
+    ) -> Option<Self> {
+        let full = demand.max_tokens;
+        let existing_turn = turn_kind.existing_turn();
+        let Some(id) = existing_turn.filter(|_| options.max_tokens.is_none()) else {
+            return Self::for_new_turn(caller, options, full);
+        };
         let recorded_limit = || inference.turns.find(id).map(|turn| turn.opening.max_tokens);
-        if tokens_left.is_some() && recorded_limit().is_none() {
+        if caller.has_token_quota() && recorded_limit().is_none() {
             // Another controller may have opened the turn a moment ago. Without a quorum, the request is refused later.
             let _ = inference.raft.read_index().await;
         }
-        if let Some(recorded_limit) = recorded_limit() {
-            return (recorded_limit < requested.max_tokens).then_some(recorded_limit);
+        let limit = match recorded_limit() {
+            Some(recorded_limit) => recorded_limit.min(full),
+            None => demand.limit_within(inference.quotas.tokens_left(caller)?),
+        };
+        Some(Self::new(full, limit))
+    }
+
+    fn new(full: u32, current: u32) -> Self {
+        let current = Arc::new(AtomicU32::new(current));
+        Self { full, current }
+    }
+
+    /// The limit of each choice.
+    pub(crate) fn max_tokens(&self) -> u32 {
+        self.current.load(Relaxed)
+    }
+
+    pub(crate) fn is_lowered(&self) -> bool {
+        self.max_tokens() < self.full
+    }
+
+    /// Names the limit among a request's omissions, if it is lowered.
+    pub fn add_omission(&self, omissions: &mut OmittedRequestFields) {
+        if self.is_lowered() {
+            omissions.add("max_tokens", "quota");
         }
     }
-    share_of_quota(tokens_left?, &requested)
 }
 
-fn share_of_quota(tokens_left: u64, requested: &QuotaTokenDemand<'_>) -> Option<u32> {
-    let prompt_tokens = requested.prompt_tokens as u64;
-    let choices = u64::from(requested.options.choice_count);
-    if prompt_tokens + choices * u64::from(requested.max_tokens) <= tokens_left {
-        return None;
+impl QuotaTokenDemand {
+    /// The longest choices that fit into `tokens`, or else the shortest that the request allows.
+    fn limit_within(&self, tokens: u64) -> u32 {
+        let per_choice = tokens.saturating_sub(self.prompt_tokens) / u64::from(self.choice_count);
+        let least = u64::from(self.min_tokens.max(1));
+        per_choice.max(least).min(self.max_tokens.into()) as u32
     }
-    // A long prompt may take more than the half, and still leave room for an answer.
-    let answer_tokens = if prompt_tokens <= tokens_left / 4 {
-        tokens_left / 2 - prompt_tokens
-    } else {
-        tokens_left.saturating_sub(prompt_tokens) / 2
-    };
-    let per_choice = (answer_tokens / choices).min(requested.max_tokens.into()) as u32;
-    Some(
-        per_choice
-            .max(requested.options.min_tokens)
-            .clamp(1, requested.max_tokens.max(1)),
-    )
+}
+
+impl AdmittedRequest {
+    /// The tokens that the turn reserves.
+    pub(crate) fn reserved_tokens(&self) -> u64 {
+        let max_tokens = u64::from(self.job_spec.sampling.max_tokens);
+        u64::from(self.prompt_tokens()) + max_tokens * u64::from(self.job_spec.choice_count)
+    }
+
+    /// Makes the turn reserve at most `tokens`, as far as its client has left that open.
+    pub(crate) fn fit_to_quota(&mut self, tokens: u64) {
+        let Some(quota_limit) = &self.delivery.quota_limit else {
+            return;
+        };
+        let demand = QuotaTokenDemand {
+            prompt_tokens: self.prompt_tokens().into(),
+            choice_count: self.job_spec.choice_count,
+            min_tokens: self.job_spec.sampling.min_tokens,
+            max_tokens: quota_limit.full,
+        };
+        let max_tokens = demand.limit_within(tokens);
+        if max_tokens == self.job_spec.sampling.max_tokens {
+            return;
+        }
+        quota_limit.current.store(max_tokens, Relaxed);
+        self.job_spec.sampling.max_tokens = max_tokens;
+        // Its key in the answer cache names the full limit.
+        self.delivery.cacheable = None;
+        if let Some(hosted_request) = &mut self.job_spec.hosted_request {
+            hosted_request.body = replace_max_tokens(&hosted_request.body, max_tokens);
+        }
+    }
+
+    /// Checks that an answer which has reached its limit may be delivered. If a quota has lowered that limit, the quota
+    /// must be used up, and a client must be there to see that the answer is short.
+    pub(crate) fn check_shortened(&self, inference: &InferenceService) -> Result<(), Error> {
+        let quota_limit = self.delivery.quota_limit.as_ref();
+        if !quota_limit.is_some_and(QuotaLimit::is_lowered) || self.must_repeat_exactly() {
+            return Ok(());
+        }
+        let (today, retry_after_s) = inference.quotas.today(&self.caller);
+        let unused = inference.raft.state().read(|state| {
+            let turn = state.turn(&self.ctx.turn_id);
+            let day = turn.map_or(today.day, |turn| turn.opening.admission_terms.day);
+            state.unused_tokens(&self.caller.key.id, day)
+        });
+        let one_token_more = self.reserved_tokens() + u64::from(self.job_spec.choice_count);
+        if self.ctx.accepts_short_answer && unused.is_none_or(|unused| unused < one_token_more) {
+            return Ok(());
+        }
+        let reason = format!(
+            "the answer needs more than the {} tokens that today's quota could reserve for it",
+            self.job_spec.sampling.max_tokens
+        );
+        Err(Error::QuotaExhausted {
+            reason,
+            retry_after_s,
+        })
+    }
+}
+
+/// Changes the limit in a provider's request body, where it is the last field.
+fn replace_max_tokens(body: &[u8], max_tokens: u32) -> Bytes {
+    let colon = body.iter().rposition(|byte| *byte == b':');
+    let start = &body[..=colon.expect("`with_max_tokens` has added the field")];
+    [start, format!("{max_tokens}}}").as_bytes()]
+        .concat()
+        .into()
 }
 
 #[cfg(test)]
@@ -65,29 +172,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reservation_that_does_not_fit_gets_half_of_what_remains() {
-        let limit = |tokens_left, prompt_tokens, choice_count| {
-            let options = &GenerationOptions {
+    fn an_answer_gets_all_that_its_prompt_leaves() {
+        let limit = |tokens, choice_count, min_tokens| {
+            let demand = QuotaTokenDemand {
+                prompt_tokens: 30,
                 choice_count,
-                ..GenerationOptions::default()
+                min_tokens,
+                max_tokens: 8_000,
             };
-            share_of_quota(
-                tokens_left,
-                &QuotaTokenDemand {
-                    prompt_tokens,
-                    max_tokens: 8_000,
-                    options,
-                },
-            )
+            demand.limit_within(tokens)
         };
-        assert_eq!(limit(8_030, 30, 1), None);
-        assert_eq!(limit(5_000, 30, 1), Some(2_470));
-        assert_eq!(limit(5_000, 30, 2), Some(1_235));
-        assert_eq!(limit(5_000, 4_000, 1), Some(500));
-        assert_eq!(
-            limit(20, 30, 1),
-            Some(1),
-            "the refusal names the least need"
-        );
+        assert_eq!(limit(u64::MAX, 1, 0), 8_000);
+        assert_eq!(limit(8_030, 1, 0), 8_000);
+        assert_eq!(limit(5_000, 1, 0), 4_970);
+        assert_eq!(limit(5_001, 2, 0), 2_485);
+        assert_eq!(limit(20, 1, 0), 1, "the refusal names the least need");
+        assert_eq!(limit(40, 1, 50), 50);
+    }
+
+    #[test]
+    fn only_the_limit_of_a_body_is_replaced() {
+        let body = br#"{"messages":[{"content":"a: 7}"}],"max_tokens":8000}"#;
+        let expected = r#"{"messages":[{"content":"a: 7}"}],"max_tokens":12}"#;
+        assert_eq!(replace_max_tokens(body, 12), expected);
     }
 }

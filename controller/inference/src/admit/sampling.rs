@@ -4,8 +4,9 @@ use izar_common::chat::{OutputGrammar, SamplingOptions, TokenId};
 use izar_text::answer_parser::AnswerParser;
 
 use super::prompt::TokenizedPrompt;
+use super::quota_limit::{QuotaLimit, QuotaTokenDemand};
 use super::tokenize::truncate;
-use super::{PromptAwaitingAdmission, grammars, quota_limit, word_tokens};
+use super::{PromptAwaitingAdmission, grammars, word_tokens};
 use crate::InferenceService;
 use crate::error::Error;
 use crate::input::{GenerationOptions, Prompt, ReasoningPlacement};
@@ -14,10 +15,10 @@ use crate::models::ResolvedModel;
 
 /// How workers generate an answer, and how the controller parses it.
 pub struct SamplingAndParsingPlan {
-    /// `identity` adds the seed, and applies `quota_max_tokens`.
+    /// `identity` adds the seed, and applies `quota_limit`.
     pub sampling: SamplingOptions,
-    /// Set if the rest of a quota allows fewer tokens than `sampling.max_tokens`.
-    pub quota_max_tokens: Option<u32>,
+    /// Set if a quota may allow fewer tokens than `sampling.max_tokens`.
+    pub quota_limit: Option<QuotaLimit>,
     pub answer_parser: Option<AnswerParser>,
 }
 
@@ -41,13 +42,13 @@ pub async fn plan_generation(
     let prompt_tokens = prompt.token_ids.len();
     let max_tokens = resolve_max_tokens(model.context_len, prompt_tokens, options.max_tokens)?;
     let max_tokens = max_tokens.min(model.max_answer_tokens.unwrap_or(u32::MAX));
-    let requested_tokens = quota_limit::QuotaTokenDemand {
-        prompt_tokens,
+    let demand = QuotaTokenDemand {
+        prompt_tokens: prompt_tokens as u64,
+        choice_count: options.choice_count,
+        min_tokens: options.min_tokens,
         max_tokens,
-        options,
     };
-    let quota_max_tokens =
-        quota_limit::lowered_max_tokens(inference, caller, turn_kind, requested_tokens).await;
+    let quota_limit = QuotaLimit::for_turn(inference, caller, turn_kind, options, demand).await;
     memory.grow(max_turn_bytes(prompt_tokens, max_tokens, options))?;
 
     let max_biased_token = options.logit_bias.last().map(|(token, _)| *token);
@@ -82,7 +83,7 @@ pub async fn plan_generation(
     check_external_engine(model, &sampling)?;
     Ok(SamplingAndParsingPlan {
         sampling,
-        quota_max_tokens,
+        quota_limit,
         answer_parser,
     })
 }

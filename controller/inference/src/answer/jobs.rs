@@ -50,7 +50,7 @@ pub fn build_job(
         sampling: request.job_spec.sampling.clone(),
         cache_salt: request
             .model
-            .cache_salt(inference.pepper.cache_salt(&request.caller.tenant)),
+            .cache_salt(inference.cache_salt(&request.caller)),
         // A resumed stream continues with exactly the same tokens only on a worker with the same
         // numerics.
         numerics: request.delivery.cursor.numerics,

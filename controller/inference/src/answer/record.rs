@@ -33,49 +33,13 @@ const INITIAL_TURN_END_COMMIT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_TURN_END_COMMIT_BACKOFF: Duration = Duration::from_secs(2);
 /// How many times a request asks the other site for more quota. A key and its project have two daily quotas
 /// each, and other requests may use up what arrives.
-const MAX_QUOTA_GRANT_ATTEMPTS: usize = 8;
+pub(super) const MAX_QUOTA_GRANT_ATTEMPTS: usize = 8;
 
 /// Why the opening of a turn was not recorded.
 pub struct TurnOpeningError {
     pub error: Error,
     /// The opening may still be committed, so the end of the turn must be recorded as well.
     pub may_commit: bool,
-}
-
-impl InferenceService {
-    /// Refuses a new turn that the replicated state would reject, before it waits for a worker.
-    pub async fn precheck_opening(&self, request: &AdmittedRequest) -> Result<(), Error> {
-        if !request.is_new_turn() || !needs_quorum(request) {
-            return Ok(());
-        }
-        let opening = build_opening(self, request);
-        let now = self.raft.clock().now();
-        let mut attempts = 0..MAX_QUOTA_GRANT_ATTEMPTS;
-        loop {
-            match self
-                .raft
-                .state()
-                .read(|state| state.check_opening(&opening, now))
-            {
-                // The end of the client's last request may still be on its way to this controller.
-                Ok(())
-                | Err(CommandRejection::Quota(
-                    QuotaExceeded::Concurrent { .. } | QuotaExceeded::Reserved { .. },
-                )) => {
-                    return Ok(());
-                }
-                Err(CommandRejection::Quota(QuotaExceeded::Share(transfer_request)))
-                    if attempts.next().is_some()
-                        && Box::pin(
-                            self.partner_link.request_quota_transfer(&transfer_request),
-                        )
-                        .await => {}
-                Err(rejection) => {
-                    return Err(self.quotas.rejection_error(&request.caller, rejection));
-                }
-            }
-        }
-    }
 }
 
 /// Records that a turn begins, or that this controller continues it. No byte of the answer is sent
@@ -130,10 +94,13 @@ pub(super) async fn record_opening(
             error: Error::UnknownStream,
             may_commit: false,
         }),
-        Ok(CommandReply::Rejected(rejection)) => Err(TurnOpeningError {
-            error: inference.quotas.rejection_error(&request.caller, rejection),
-            may_commit: false,
-        }),
+        Ok(CommandReply::Rejected(rejection)) => {
+            request.resources.quota_wait.note_rejection(&rejection);
+            Err(TurnOpeningError {
+                error: inference.quotas.rejection_error(&request.caller, rejection),
+                may_commit: false,
+            })
+        }
         // It may still be committed after we have stopped waiting.
         Err(unavailable) => {
             open_provisionally(inference, request, opening, &unavailable.reason, true).await
@@ -201,10 +168,11 @@ pub(super) async fn wait_for_end_replication(
     wait_for_replication(inference, turn, replication).await
 }
 
-fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> TurnOpening {
+pub(super) fn build_opening(
+    inference: &InferenceService,
+    request: &AdmittedRequest,
+) -> TurnOpening {
     let (today, _) = inference.quotas.today(&request.caller);
-    let max_answer_tokens =
-        u64::from(request.job_spec.sampling.max_tokens) * u64::from(request.job_spec.choice_count);
     let word_list_check = request.delivery.word_list_check.as_ref();
     TurnOpening {
         turn: request.ctx.turn_id,
@@ -228,7 +196,7 @@ fn build_opening(inference: &InferenceService, request: &AdmittedRequest) -> Tur
             day_began_ms: today.span_ms.start,
             replicated: request.replication(),
             rate_ms: inference.raft.clock().rate_time_ms(),
-            tokens: u64::from(request.prompt_tokens()) + max_answer_tokens,
+            tokens: request.reserved_tokens(),
             nonce: request.caller.nonce,
             link: request
                 .record
@@ -293,7 +261,7 @@ fn format_parameters(inference: &InferenceService, request: &AdmittedRequest) ->
 }
 
 /// Whether only the replicated state can allow the turn.
-fn needs_quorum(request: &AdmittedRequest) -> bool {
+pub(super) fn needs_quorum(request: &AdmittedRequest) -> bool {
     request.caller.has_quota()
         || request.caller.nonce.is_some()
         || request.job_spec.hosted_request.is_some()

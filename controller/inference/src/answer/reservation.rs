@@ -30,11 +30,7 @@ pub(super) struct QuotaReservationLapseDetector {
 impl QuotaReservationLapseDetector {
     /// `None` without a token quota.
     pub fn for_request(request: &AdmittedRequest) -> Option<Self> {
-        let policies = request.caller.policies();
-        let is_limited = policies
-            .iter()
-            .any(|policy| policy.tokens_per_day.is_some());
-        is_limited.then(|| Self {
+        request.caller.has_token_quota().then(|| Self {
             last_event: Instant::now(),
             may_be_released: false,
         })

@@ -1,6 +1,6 @@
-//! Waits until a request may run, as long as its client stays connected. First, if its API key is at its concurrency
-//! limit, another request of the key has to end. Then the request waits in the queue of its deployment, unless its
-//! answer needs no worker.
+//! Waits until a request may run, as long as its client stays connected. First, its quota must have tokens that no
+//! other request has reserved (`quota_wait`). Next, if its API key is at its concurrency limit, another request of the
+//! key has to end. Then the request waits in the queue of its deployment, unless its answer needs no worker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::client::ClientSink;
 use super::outcome::PendingTurnOutcome;
+use super::quota_wait;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
 use crate::cache::{self, AnswerCacheLookupResult, AnswerCacheWriter, CachedAnswerReader};
@@ -39,10 +40,7 @@ pub(super) async fn wait_for_capacity(
     running_turn: &RunningTurnHandle,
     client: &mut ClientSink,
 ) -> Result<AnswerTokenSource, PendingTurnOutcome> {
-    inference
-        .precheck_opening(request)
-        .await
-        .map_err(PendingTurnOutcome::Failed)?;
+    quota_wait::wait_for_quota(inference, request, running_turn, client).await?;
     let key_wait = wait_for_key_permit(inference, request, running_turn, client).await?;
     acquire_controller_permit(inference, request)?;
     if request.is_prompt_rejected() {
@@ -163,7 +161,7 @@ async fn look_up_cache(
     }
 }
 
-fn max_wait(class: PriorityClass) -> Duration {
+pub(super) fn max_wait(class: PriorityClass) -> Duration {
     match class {
         PriorityClass::Urgent => URGENT_CLASS_ANSWER_TIMEOUT,
         PriorityClass::Interactive => MAX_INTERACTIVE_WAIT,
@@ -260,7 +258,7 @@ async fn last_replica_lost(inference: &InferenceService, request: &AdmittedReque
 /// Awaits `future` as long as the client stays connected, and sends keep-alives to a streaming client.
 ///
 /// A request that may still fall back gets none, because the first event of a stream names its model.
-async fn while_connected<T>(
+pub(super) async fn while_connected<T>(
     inference: &InferenceService,
     request: &AdmittedRequest,
     client: &mut ClientSink,
@@ -306,7 +304,7 @@ fn queue_request(request: &AdmittedRequest) -> queue::QueueRequest {
 }
 
 /// Tells the end users of waiting requests apart.
-fn end_user_hash(request: &AdmittedRequest) -> Option<u64> {
+pub(super) fn end_user_hash(request: &AdmittedRequest) -> Option<u64> {
     request
         .ctx
         .user?

@@ -61,9 +61,10 @@ impl ModelRouteRefusals {
                 | ProviderFailureClass::RateLimited { .. } => ModelFallbackReason::Busy,
                 ProviderFailureClass::PromptTooLong { .. } => ModelFallbackReason::Unsuitable,
                 ProviderFailureClass::Rejected(_) => ModelFallbackReason::MissingFeature,
-                ProviderFailureClass::FailedMidStream | ProviderFailureClass::Filtered => {
-                    return None;
-                }
+                ProviderFailureClass::FailedMidStream
+                | ProviderFailureClass::InvalidAnswer
+                | ProviderFailureClass::CutPrompt
+                | ProviderFailureClass::Filtered => return None,
             },
             _ => return None,
         };

@@ -131,7 +131,10 @@ pub async fn run_with_retries(
             earlier_turn = Some(turn);
         }
         let row = error.http_spec();
+        // The provider has billed this answer, and the model would probably repeat its mistake.
+        let is_invalid_answer = error.provider_fault() == Some(ProviderFailureClass::InvalidAnswer);
         if !row.is_retryable
+            || is_invalid_answer
             || interruptions > MAX_BATCH_LINE_INTERRUPTIONS
             || shortages > MAX_MEMORY_SHORTAGE_RETRIES
         {

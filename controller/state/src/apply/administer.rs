@@ -113,6 +113,9 @@ impl ReplicatedState {
                 project, provider, ..
             } => config.describe_provider_access(project, provider),
             Command::SetDisplayName { of, .. } => json!({"display_name": self.display_name(of)}),
+            Command::SharePrefixCache { tenant, .. } => {
+                json!({"share_prefix_cache": self.shares_prefix_cache(tenant)})
+            }
             Command::SetSafeguards(_) => config.describe_safeguards(),
             Command::RegisterModel(manifest) => config.describe_model(manifest.revision()),
             Command::RemoveModel(revision) => config.describe_model(*revision),

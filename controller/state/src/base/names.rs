@@ -100,6 +100,8 @@ pub enum SettingId {
     DisplayName(DisplayNameOwner),
     #[serde(rename = "accepted_lack")]
     AcceptedLack(String),
+    #[serde(rename = "shared_prefix_cache")]
+    SharedPrefixCache(TenantId),
 }
 
 /// What can have a display name.
@@ -312,6 +314,7 @@ impl SettingId {
             | Self::Route(_)
             | Self::DisplayName(_)
             | Self::AcceptedLack(_) => level::FEATURE_LEVEL_5,
+            Self::SharedPrefixCache(_) => level::FEATURE_LEVEL_6,
         }
     }
 }

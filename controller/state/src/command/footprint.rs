@@ -87,6 +87,7 @@ impl Command {
             // These share their settings themselves.
             Command::SetRoute { .. }
             | Command::SetDisplayName { .. }
+            | Command::SharePrefixCache { .. }
             | Command::RevokeCertificates(..) => NO_COMMAND_SIDE_EFFECTS,
             Command::ResealSecrets(_) => with_texts(SealedTextsInCommand::Keys),
 

@@ -9,6 +9,7 @@ mod accepted_lacks;
 mod deployments;
 mod display_names;
 mod fields;
+mod prefix_caches;
 mod secrets;
 mod yielding;
 
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 
 use izar_common::blob;
 use izar_common::clock::Hlc;
-use izar_common::id::{ApiKeyId, DeploymentId, Hash, LegalHoldId, ProjectId, SiteId};
+use izar_common::id::{ApiKeyId, DeploymentId, Hash, LegalHoldId, ProjectId, SiteId, TenantId};
 use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,7 @@ enum SiteSyncedSettingValue {
     },
     OptionFields(DeploymentId, Extensible<ServingOptions>),
     AcceptedLack(String, bool),
+    SharedPrefixCache(TenantId, bool),
 }
 
 /// What the decision about a model says.
@@ -98,7 +100,12 @@ enum KeyPairSecret {
 impl VersionedSetting {
     /// The feature level that a reader needs.
     pub fn level(&self) -> u16 {
-        self.subject().level()
+        match &self.setting {
+            SiteSyncedSettingValue::Route(_, Some(route)) => route.level(),
+            SiteSyncedSettingValue::Options(_, options)
+            | SiteSyncedSettingValue::OptionFields(_, options) => options.level(),
+            _ => self.subject().level(),
+        }
     }
 
     /// The baseline that a new setting is compared with, to find the fields that an operator has chosen.
@@ -151,6 +158,9 @@ impl VersionedSetting {
             SiteSyncedSettingValue::AcceptedLack(lack, _) => {
                 SiteSyncedSettingValue::AcceptedLack(lack.clone(), false)
             }
+            SiteSyncedSettingValue::SharedPrefixCache(tenant, _) => {
+                SiteSyncedSettingValue::SharedPrefixCache(tenant.clone(), false)
+            }
         };
         Self {
             setting,
@@ -185,6 +195,9 @@ impl VersionedSetting {
             SiteSyncedSettingValue::Route(id, _) => SettingId::Route(id.clone()),
             SiteSyncedSettingValue::DisplayName(of, _) => SettingId::DisplayName(of.clone()),
             SiteSyncedSettingValue::AcceptedLack(lack, _) => SettingId::AcceptedLack(lack.clone()),
+            SiteSyncedSettingValue::SharedPrefixCache(tenant, _) => {
+                SettingId::SharedPrefixCache(tenant.clone())
+            }
         }
     }
 
@@ -206,6 +219,7 @@ impl VersionedSetting {
                 | SiteSyncedSettingValue::Route(_, None)
                 | SiteSyncedSettingValue::DisplayName(_, None)
                 | SiteSyncedSettingValue::AcceptedLack(_, false)
+                | SiteSyncedSettingValue::SharedPrefixCache(_, false)
         )
     }
 
@@ -502,6 +516,9 @@ impl ReplicatedState {
             SettingId::AcceptedLack(lack) => {
                 SiteSyncedSettingValue::AcceptedLack(lack.clone(), self.is_lack_accepted(lack))
             }
+            SettingId::SharedPrefixCache(id) => {
+                SiteSyncedSettingValue::SharedPrefixCache(id.clone(), self.shares_prefix_cache(id))
+            }
             SettingId::Guard(id) => SiteSyncedSettingValue::Guard(
                 id.clone(),
                 config.guard_of(id).cloned().map(Extensible),
@@ -600,6 +617,7 @@ impl ReplicatedState {
             // The decision is its only row.
             SiteSyncedSettingValue::Carried(..)
             | SiteSyncedSettingValue::DisplayName(..)
+            | SiteSyncedSettingValue::SharedPrefixCache(..)
             | SiteSyncedSettingValue::AcceptedLack(..) => {}
             SiteSyncedSettingValue::Safeguards(safeguards) => {
                 self.config.store_safeguards(journal, safeguards)

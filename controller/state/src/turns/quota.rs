@@ -65,6 +65,11 @@ impl RateLimitAndActivityMeters {
         }
     }
 
+    /// The number of an account's open turns at this site.
+    pub fn running_turns(&self, account: &QuotaAccountId) -> u64 {
+        self.running_turns.get(account).copied().unwrap_or(0)
+    }
+
     /// Forgets a deleted key.
     pub fn forget_key(&mut self, journal: &mut ApplyJournal, key: &ApiKeyId) {
         let account = QuotaAccountId::Key(key.clone());
@@ -140,12 +145,7 @@ impl ReplicatedState {
     ) -> Result<(), QuotaExceeded> {
         for (account, policy) in accounts_with_quota(&self.config, &opening.key) {
             let spent = self.account_usage(&account, opening.admission_terms.day);
-            let running = self
-                .meters
-                .running_turns
-                .get(&account)
-                .copied()
-                .unwrap_or(0);
+            let running = self.meters.running_turns(&account);
             if let Some(limit) = policy.calls_per_day
                 && calls > limit.saturating_sub(spent.calls)
             {
@@ -202,7 +202,7 @@ impl ReplicatedState {
 }
 
 /// The accounts of a key and of its project, as far as they have quotas, with their policies.
-fn accounts_with_quota<'a>(
+pub(super) fn accounts_with_quota<'a>(
     config: &'a ReplicatedConfig,
     key: &ApiKeyId,
 ) -> impl Iterator<Item = (QuotaAccountId, &'a Policy)> + use<'a> {

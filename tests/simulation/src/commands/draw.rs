@@ -222,6 +222,13 @@ impl Draw {
         })
     }
 
+    pub fn share_prefix_cache(&self) -> Drawn {
+        one(Command::SharePrefixCache {
+            tenant: any(self.config.tenants.keys())?.clone(),
+            is_shared: random(),
+        })
+    }
+
     pub fn put_filter(&self) -> Drawn {
         let numbers = if random::<bool>() { " bank-card" } else { "" };
         let verdict = any(["block", "block", "pseudonymize"])?;
@@ -327,6 +334,7 @@ impl Draw {
         let mut route = ModelRoute {
             fallbacks: Vec::from_iter(self.deployment().map(|one| one.id.clone())),
             hosted: random::<bool>().then_some(name("provider-0/chat")),
+            truncate_inputs: random(),
             ..ModelRoute::single_target(target.id.clone())
         };
         if random() {
@@ -346,6 +354,7 @@ impl Draw {
             max_answer_tokens: Some(random_range(1..100)),
             idle_after_s: Some(3_600),
             truncate_inputs: random::<bool>().then_some(true),
+            trust_token_ids: random::<bool>().then_some(true),
             max_replicas: any([None, Some(2), Some(6), Some(12)])?,
             scale_up_after_s: any([None, Some(1)])?,
             scale_down_after_s: any([None, Some(1)])?,

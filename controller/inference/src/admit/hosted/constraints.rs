@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use izar_common::chat::{Conversation, OutputGrammar, ToolChoice};
-use izar_hosted::events::Error;
+use izar_hosted::events::{Error, is_json_object};
 use izar_hosted::schema::{JsonSchemaValidator, Substitutes};
 use izar_state::filter::{TextSyntax, contains_label, label_pattern};
 use serde_json::Value;
@@ -73,27 +73,33 @@ impl HostedAnswerConstraints {
             .is_none_or(|text| JsonSchemaValidator::new(text).is_some())
     }
 
-    /// Checks the tool calls against the offered tools and `tool_choice`. `is_complete`: neither a limit nor a filter
-    /// has ended the answer.
+    /// Checks the calls of strict and forced tools. Any other call reaches the client as the model wrote it, so that an
+    /// agent can tell the model what is wrong. `is_complete`: neither a limit nor a filter has ended the answer.
     pub fn check_tool_calls(
         &self,
         calls: &[AnswerToolCall],
         is_complete: bool,
     ) -> Result<(), Error> {
-        if calls
-            .iter()
-            .any(|call| !self.tools.contains_key(&call.name))
-        {
-            return Err(Error::UnknownTool);
+        let is_forced = self.tool_choice != ToolChoice::Auto;
+        if is_forced && is_complete && calls.is_empty() {
+            return Err(Error::MissingToolCall);
         }
-        match &self.tool_choice {
-            ToolChoice::Auto => Ok(()),
-            ToolChoice::Named(name) if calls.iter().any(|call| call.name != *name) => {
-                Err(Error::MissingToolCall)
+        for call in calls {
+            let is_strict = match self.tools.get(&call.name) {
+                Some(schema) => schema.is_some(),
+                None if is_forced || self.tools.values().all(Option::is_some) => {
+                    return Err(Error::UnknownTool);
+                }
+                None => false,
+            };
+            if matches!(&self.tool_choice, ToolChoice::Named(name) if *name != call.name) {
+                return Err(Error::MissingToolCall);
             }
-            _ if is_complete && calls.is_empty() => Err(Error::MissingToolCall),
-            _ => Ok(()),
+            if (is_strict || is_forced) && is_complete && !is_json_object(&call.arguments) {
+                return Err(Error::BrokenArguments);
+            }
         }
+        Ok(())
     }
 
     /// Whether [`Self::conforms`] has anything to check.

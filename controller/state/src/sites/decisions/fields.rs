@@ -289,7 +289,7 @@ fn visit_field_pairs(
         ) => {
             fields!(visit, ours.0, theirs.0, ServingOptions {
                 max_answer_tokens, exact_prompt, idle_after_s, truncate_inputs, max_replicas,
-                scale_up_after_s, scale_down_after_s;
+                scale_up_after_s, scale_down_after_s, trust_token_ids;
             });
         }
         (
@@ -339,6 +339,10 @@ fn visit_field_pairs(
             SiteSyncedSettingValue::AcceptedLack(_, ours),
             SiteSyncedSettingValue::AcceptedLack(_, theirs),
         ) => visit("accepted", &mut (ours, theirs)),
+        (
+            SiteSyncedSettingValue::SharedPrefixCache(_, ours),
+            SiteSyncedSettingValue::SharedPrefixCache(_, theirs),
+        ) => visit("share_prefix_cache", &mut (ours, theirs)),
         (SiteSyncedSettingValue::Hold(_, ours), SiteSyncedSettingValue::Hold(_, theirs)) => {
             visit("hold", &mut (ours, theirs))
         }
@@ -362,6 +366,7 @@ fn visit_field_pairs(
             | SiteSyncedSettingValue::Route(..)
             | SiteSyncedSettingValue::DisplayName(..)
             | SiteSyncedSettingValue::AcceptedLack(..)
+            | SiteSyncedSettingValue::SharedPrefixCache(..)
             | SiteSyncedSettingValue::DeploymentFields { .. }
             | SiteSyncedSettingValue::OptionFields(..),
             _,

@@ -124,6 +124,7 @@ impl PartnerSettings<'_> {
     fn are_changed_by(&self, ours: &VersionedSetting) -> bool {
         match ours.subject() {
             SettingId::Tenant(id)
+            | SettingId::SharedPrefixCache(id)
             | SettingId::Removal(RemovedTenantOrProjectId::Tenant(id))
             | SettingId::DisplayName(DisplayNameOwner::Tenant(id)) => self.has_tenant(id),
             SettingId::Project(id)
