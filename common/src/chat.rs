@@ -448,8 +448,7 @@ pub enum FinishReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TokenUsage {
     pub prompt_tokens: u32,
-    /// Prompt tokens that were not computed because the worker's cache held them. Known only if the
-    /// worker itself ended the answer: 0 if it was cut at a stop string or the client disconnected.
+    /// Prompt tokens that were not computed because the worker's cache held them.
     pub cached_tokens: u32,
     pub completion_tokens: u32,
     /// How many of the completion tokens are thinking. Only controllers know this.
@@ -507,9 +506,23 @@ pub enum JobEvent {
     Lost(Box<Extensible<crate::wire::faults::WorkerLostNotice>>),
     /// The job has no output, but its worker makes progress.
     Progress(crate::wire::work::JobStage),
+    /// Precedes the first token if a part of the prompt was cached. `Done` repeats the count, but a controller that
+    /// ends the answer itself, as at a stop string, never gets that. Needs feature level 6.
+    CacheHit(Extensible<PrefixCacheHit>),
+}
+
+/// What a job has found in its worker's prefix cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrefixCacheHit {
+    pub cached_tokens: u32,
 }
 
 impl JobEvent {
+    /// The event that announces so many cached tokens, unless there are none.
+    pub fn cache_hit(cached_tokens: u32) -> Option<Self> {
+        (cached_tokens > 0).then_some(Self::CacheHit(Extensible(PrefixCacheHit { cached_tokens })))
+    }
+
     /// Whether no other event follows.
     pub fn is_last(&self) -> bool {
         matches!(

@@ -64,6 +64,8 @@ pub struct Sequence {
     prompt_len: usize,
     /// How many prompt tokens were in the prefix cache when the sequence first joined the batch.
     cached_tokens: Option<usize>,
+    /// Whether this worker has sampled a token for it.
+    has_sampled: bool,
     /// How many tokens are in the KV cache, including those of the current step.
     computed_tokens: usize,
     block_hasher: PrefixBlockHasher,
@@ -211,6 +213,7 @@ impl Sequence {
             tokens,
             prompt_len,
             cached_tokens: None,
+            has_sampled: false,
             computed_tokens: 0,
             block_hasher: PrefixBlockHasher::new(job.cache_salt),
             block_hashes: Vec::new(),
@@ -699,6 +702,7 @@ impl Sequence {
             tokens: vec![token],
             logprobs: Vec::from_iter(logprobs),
         }];
+        let is_first = !std::mem::replace(&mut self.has_sampled, true);
         if self.is_stop_token(token, limits) {
             // Clients that score a prompt expect an entry for every computed token, even the stop token.
             let is_sent = self.echo || self.include_stop && self.stop_tokens.contains(&token);
@@ -708,6 +712,9 @@ impl Sequence {
                 events,
                 is_finished: true,
             };
+        }
+        if is_first && let Some(hit) = JobEvent::cache_hit(self.cached_tokens.unwrap_or(0) as u32) {
+            events.insert(0, hit);
         }
         self.tokens.push(token);
         let is_finished = self.is_at_length_limit(limits);

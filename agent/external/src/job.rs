@@ -355,6 +355,13 @@ impl AnswerRelay<'_> {
                 .cached_tokens
                 .filter(|_| job.delivered.is_empty() && self.echo_len == 0)
             {
+                // Only a count that comes before the tokens can help an answer that is cut short.
+                if let Some(hit) = JobEvent::cache_hit(cached)
+                    && !self.has_cached_count
+                    && position == 0
+                {
+                    self.event_sender.send((self.job_id, hit)).await?;
+                }
                 usage.cached_tokens = cached;
                 self.has_cached_count = true;
             }

@@ -13,6 +13,7 @@ use izar_common::wire::agent::{
 use izar_common::wire::computed_tokens::{ComputedTokensRequest, ComputedTokensResponse};
 use izar_common::wire::faults::JobRequestIdentity;
 use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::level::FEATURE_LEVEL_6;
 use izar_common::wire::work::{ExpectedCacheHit, JobStage, PROGRESS_REPORT_INTERVAL};
 use izar_common::wire::{self, Extensible, WireMessage};
 
@@ -100,7 +101,7 @@ pub(super) async fn serve_job(
         }
     };
     job.expect_cache_hit(cache_hit);
-    let forwarded = forward_events(&job, &mut tx, &mut rx, |event| {
+    let forwarded = forward_events(&job, &connection, &mut tx, &mut rx, |event| {
         token_counter.count_event(event);
         replay_buffer.push(&buffered, event, Instant::now())
     })
@@ -154,6 +155,7 @@ async fn receive_job(
 /// controller no longer wants the job.
 async fn forward_events(
     job: &RunningJob,
+    connection: &PeerConnection,
     tx: &mut StreamSender,
     rx: &mut StreamReceiver,
     record: impl Fn(&JobEvent),
@@ -168,7 +170,7 @@ async fn forward_events(
         while let Some(event) = next {
             is_last = event.is_last();
             record(&event);
-            tx.enqueue(&event);
+            enqueue_if_known(connection, tx, &event);
             next = if is_last || tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
                 None
             } else {
@@ -183,6 +185,13 @@ async fn forward_events(
             return Ok(true);
         }
         flushed?;
+    }
+}
+
+/// Leaves out an event that the controller is too old to read.
+fn enqueue_if_known(connection: &PeerConnection, tx: &mut StreamSender, event: &JobEvent) {
+    if !matches!(event, JobEvent::CacheHit(_)) || connection.level() >= FEATURE_LEVEL_6 {
+        tx.enqueue(event);
     }
 }
 
@@ -218,6 +227,11 @@ pub(super) async fn serve_resume(
         loop {
             changes.mark_unchanged();
             while let Some(event) = buffered.event_after(position) {
+                if position == 0
+                    && let Some(hit) = buffered.cache_hit()
+                {
+                    enqueue_if_known(&connection, &mut tx, &hit);
+                }
                 tx.enqueue(&event);
                 let JobEvent::Tokens { tokens, .. } = &event else {
                     tx.flush().await?;

@@ -67,6 +67,7 @@ struct BufferedAnswerContent {
     logprobs: Vec<TokenLogprobs>,
     /// Set while the job has no output, although its worker makes progress.
     stage: Option<JobStage>,
+    cache_hit: Option<JobEvent>,
     final_event: Option<JobEvent>,
     ended_at: Option<Instant>,
     sealed_request: Vec<u8>,
@@ -230,6 +231,11 @@ impl ReplayBufferAnswer {
         self.log().stage
     }
 
+    /// The job's [`JobEvent::CacheHit`], if it has had one.
+    pub fn cache_hit(&self) -> Option<JobEvent> {
+        self.log().cache_hit.clone()
+    }
+
     /// Returns by how many bytes the entry grew.
     fn append(&self, event: &JobEvent, now: Instant) -> usize {
         let mut log = self.log();
@@ -240,6 +246,7 @@ impl ReplayBufferAnswer {
         log.stage = None;
         match event {
             JobEvent::Progress(stage) => log.stage = Some(*stage),
+            JobEvent::CacheHit(_) => log.cache_hit = Some(event.clone()),
             JobEvent::Embeddings { .. } | JobEvent::Drafted(_) => {}
             JobEvent::Tokens { .. } if !self.is_replayable => {}
             JobEvent::Tokens {

@@ -237,7 +237,7 @@ impl Running {
                     all.extend(tokens);
                     self.logprobs.entry(number).or_default().extend(logprobs);
                 }
-                JobEvent::Drafted(_) | JobEvent::Progress(_) => {}
+                JobEvent::Drafted(_) | JobEvent::Progress(_) | JobEvent::CacheHit(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     panic!("job {number} asked for text")
                 }

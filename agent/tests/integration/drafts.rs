@@ -401,6 +401,7 @@ impl Running {
                     self.cached_tokens += std::mem::take(&mut usage.cached_tokens);
                     answer.end = Some(JobEvent::Done { finish, usage });
                 }
+                JobEvent::CacheHit(_) => {}
                 // Its options contradict each other.
                 JobEvent::Refused { .. } => answer.end = Some(event),
                 other => panic!("job {number}: {other:?}, {:?}", self.engine.state()),

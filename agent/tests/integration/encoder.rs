@@ -205,8 +205,7 @@ fn a_cross_encoder_cuts_and_scores_pairs_like_transformers() {
         assert_eq!(
             query
                 .pair_with(&case.document, usize::MAX, case.most)
-                .unwrap()
-                .tokens,
+                .unwrap(),
             case.tokens
         );
     }
@@ -356,6 +355,7 @@ fn a_worker_embeds_jobs_side_by_side_and_refuses_to_write_text() {
                 | JobEvent::Tuned(_)
                 | JobEvent::Lost(_)
                 | JobEvent::Progress(_)
+                | JobEvent::CacheHit(_)
                 | JobEvent::Drafted(_) => {
                     panic!("an encoder writes no text")
                 }

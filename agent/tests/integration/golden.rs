@@ -308,7 +308,7 @@ fn answers_with(
                     given[number as usize].0.extend(tokens);
                     given[number as usize].1.extend(logprobs);
                 }
-                JobEvent::Drafted(_) | JobEvent::Progress(_) => {}
+                JobEvent::Drafted(_) | JobEvent::Progress(_) | JobEvent::CacheHit(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     panic!("job {number} asked for text")
                 }

@@ -97,7 +97,7 @@ pub struct ChoiceGeneration {
     detokenizer: Detokenizer,
     stop_matcher: StopMatcher,
     usage: TokenUsage,
-    /// How many tokens of the prompt came from the worker's prefix cache. Known once the worker has ended the answer.
+    /// How many tokens of the prompt came from the worker's prefix cache, once the worker has reported that.
     cached_tokens: Option<u32>,
     /// The tokens that have arrived from workers; the client may not have them yet. After a failover, the new job gets
     /// them as `WorkerJob::delivered`.
@@ -245,6 +245,10 @@ impl ChoiceGeneration {
             },
             JobEvent::Drafted(drafted) => {
                 self.usage.drafted += *drafted;
+                WorkerEventOutput::default()
+            }
+            JobEvent::CacheHit(hit) => {
+                self.cached_tokens = Some(hit.cached_tokens.min(self.settings.prompt_tokens));
                 WorkerEventOutput::default()
             }
             JobEvent::Progress(_) => WorkerEventOutput::default(),

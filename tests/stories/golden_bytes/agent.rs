@@ -578,6 +578,14 @@ fn calibrated(frames: &mut Frames) {
     };
     let message = assignment_of(vec![worker_with(engine)]);
     frames.check("down", "calibrated", &message);
+
+    let engine = EngineOptions {
+        is_calibrated: true,
+        limits_rounding_loss: true,
+        ..super::samples::engine()
+    };
+    let message = assignment_of(vec![worker_with(engine)]);
+    frames.check("down", "loss-limited", &message);
 }
 
 fn worker_with(engine: EngineOptions) -> WorkerSpec {
@@ -764,6 +772,7 @@ pub fn job_events(frames: &mut Frames) {
         .into_iter()
         .chain([drafted, checked])
         .chain(progress)
+        .chain(JobEvent::cache_hit(300))
     {
         frames.check("job-event", job_event(&event), &event);
     }
@@ -785,6 +794,7 @@ fn job_event(event: &JobEvent) -> &'static str {
         JobEvent::Failed { .. } => "failed",
         JobEvent::Refused { .. } => "refused",
         JobEvent::Drafted(_) => "drafted",
+        JobEvent::CacheHit(_) => "cache-hit",
         JobEvent::Lost(_) => "lost",
         JobEvent::Progress(JobStage::Waiting) => "waiting",
         JobEvent::Progress(JobStage::Reading) => "reading",

@@ -214,7 +214,7 @@ fn ask(
                     ours[at].extend(their_end.or(eos.first()));
                     ended += 1;
                 }
-                JobEvent::Drafted(_) | JobEvent::Progress(_) => {}
+                JobEvent::Drafted(_) | JobEvent::Progress(_) | JobEvent::CacheHit(_) => {}
                 JobEvent::Embeddings { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_) => {
                     anyhow::bail!("a job for text got something else")
                 }

@@ -44,6 +44,7 @@ struct PendingJobOutput {
     /// One for each token if the job asks for log-probabilities, else empty.
     logprobs: Vec<TokenLogprobs>,
     drafted: DraftTokenCounts,
+    cache_hit: Option<JobEvent>,
     /// Whether the job asks for log-probabilities.
     has_logprobs: bool,
     /// The position of the next token or vector from the worker, and the limit that no position may
@@ -86,6 +87,7 @@ impl JobEventInbox {
             tokens: Vec::new(),
             logprobs: Vec::new(),
             drafted: DraftTokenCounts::NONE,
+            cache_hit: None,
             has_logprobs: job.sampling.logprobs.is_some(),
             next_position,
             position_limit,
@@ -213,6 +215,10 @@ impl JobEventInbox {
                 pending.drafted += *drafted;
                 None
             }
+            hit @ JobEvent::CacheHit(_) => {
+                pending.cache_hit = Some(hit);
+                None
+            }
             // Workers report progress in frames of their own.
             JobEvent::Progress(_) => None,
             JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
@@ -235,6 +241,9 @@ impl JobEventInbox {
 
     pub fn pop(&self) -> Option<JobEvent> {
         let mut pending = self.lock();
+        if let Some(hit) = pending.cache_hit.take() {
+            return Some(hit);
+        }
         if !pending.vectors.is_empty() {
             return Some(pending.take_embeddings());
         }

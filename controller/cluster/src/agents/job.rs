@@ -226,13 +226,13 @@ impl JobEventStream {
     pub async fn next(&mut self) -> Result<JobEvent, JobLostError> {
         loop {
             match self.next_or_progress().await {
-                Ok(JobEvent::Progress(_)) => {}
+                Ok(JobEvent::Progress(_) | JobEvent::CacheHit(_)) => {}
                 event => return event,
             }
         }
     }
 
-    /// Like [`JobEventStream::next`], but also returns [`JobEvent::Progress`].
+    /// Like [`JobEventStream::next`], but also returns [`JobEvent::Progress`] and [`JobEvent::CacheHit`].
     pub async fn next_or_progress(&mut self) -> Result<JobEvent, JobLostError> {
         let Some((_, rx)) = &mut self.streams else {
             return self
