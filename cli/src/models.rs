@@ -63,9 +63,12 @@ pub enum ModelsCommand {
         /// Unload the model after this long without requests, such as 10m; 0 keeps it loaded
         #[arg(long, value_name = "TIME", group = "option", value_parser = deploy::parse_idle_seconds)]
         idle_after: Option<u32>,
-        /// Cut texts that are too long for this embedding model, instead of refusing them; the answer names each one
+        /// Leave out a long conversation's oldest messages, and the end of a long text to embed, instead of refusing them; NAME may be a route
         #[arg(long, value_name = "BOOL", group = "option")]
         truncate_inputs: Option<bool>,
+        /// Embed the token ids that clients send; only if all of them use this model's tokenizer
+        #[arg(long, value_name = "BOOL", group = "option")]
+        trust_token_ids: Option<bool>,
         #[command(flatten)]
         scaling: scaling::AutoscalingArgs,
     },
@@ -123,12 +126,16 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
             exact_prompt,
             idle_after,
             truncate_inputs,
+            trust_token_ids,
             scaling,
         } => {
             let path = format!("/v1/deployments/{}/options", percent_encode(&name));
             let mut body = json!({ "max_answer_tokens": max_answer_tokens, "exact_prompt": exact_prompt, "idle_after_s": idle_after });
             if let Some(truncates) = truncate_inputs {
                 body["truncate_inputs"] = truncates.into();
+            }
+            if let Some(trusts) = trust_token_ids {
+                body["trust_token_ids"] = trusts.into();
             }
             scaling.add_to(&mut body);
             let updated: Value = admin.put(&path, &body).await?;
@@ -149,14 +156,13 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
             });
             let idle = idle_after
                 .map(|seconds| format!("{name} {}\n", deploy::describe_idle_timeout(seconds)));
-            let inputs = truncate_inputs.map(|truncates| {
-                if truncates {
-                    format!("texts that are too long for {name} are cut\n")
-                } else {
-                    format!("texts that are too long for {name} are refused\n")
-                }
+            let inputs = truncate_inputs
+                .map(|truncates| crate::routes::describe_truncation(&name, truncates));
+            let token_ids = trust_token_ids.map(|trusts| {
+                let outcome = if trusts { "embedded" } else { "refused" };
+                format!("token ids for {name} are {outcome}\n")
             });
-            let changes: String = [limit, prompt, idle, inputs, scales]
+            let changes: String = [limit, prompt, idle, inputs, token_ids, scales]
                 .into_iter()
                 .flatten()
                 .collect();
@@ -393,6 +399,10 @@ fn format_deployments(deployments: &DeploymentList) -> String {
         if deployment.options.truncate_inputs == Some(true) {
             let cut = "texts that are too long are cut".to_owned();
             rows.push(vec![String::new(), String::new(), String::new(), cut]);
+        }
+        if deployment.options.trust_token_ids == Some(true) {
+            let trusted = "token ids are embedded".to_owned();
+            rows.push(vec![String::new(), String::new(), String::new(), trusted]);
         }
         if let Some(seconds) = deployment.options.idle_after_s {
             rows.push(vec![

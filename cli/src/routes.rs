@@ -25,6 +25,9 @@ pub enum RoutesCommand {
         /// A model that takes the requests which a target cannot; repeat it for more
         #[arg(long, value_name = "MODEL", value_delimiter = ',')]
         fallback: Vec<DeploymentId>,
+        /// Cut conversations and texts that are too long, instead of refusing them; without it, the route keeps its setting
+        #[arg(long, value_name = "BOOL")]
+        truncate_inputs: Option<bool>,
     },
     /// Change the weights of some targets, and keep the rest of the route
     Weights {
@@ -61,6 +64,7 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
             name,
             targets,
             fallback,
+            truncate_inputs,
         } => {
             check_name_is_no_target(&name)?;
             let targets = match &targets[..] {
@@ -74,6 +78,7 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
                 targets,
                 fallbacks: fallback,
                 hosted: None,
+                truncate_inputs,
             };
             let routes_before = ResourceKind::ROUTE.list(&globals.admin()).await;
             let route: RouteView = globals.admin().put(&path(&name), &request).await?;
@@ -156,7 +161,17 @@ fn format_routes(routes: &[RouteView]) -> String {
             ]
         }));
     }
-    show::table(&ROUTE_TABLE_HEADERS, &rows)
+    let truncating = routes.iter().filter(|route| route.truncate_inputs);
+    let notes: String = truncating
+        .map(|route| describe_truncation(route.name.as_str(), true))
+        .collect();
+    show::table(&ROUTE_TABLE_HEADERS, &rows) + &notes
+}
+
+/// Says what `--truncate-inputs` means for a route or a deployment.
+pub fn describe_truncation(name: &str, truncates: bool) -> String {
+    let outcome = if truncates { "cut" } else { "refused" };
+    format!("texts that are too long for {name} are {outcome}\n")
 }
 
 const ROUTE_TABLE_HEADERS: [&str; 8] = [

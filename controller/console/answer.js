@@ -11,6 +11,8 @@ import { number, t } from "./text.js";
 
 /** Laying out the whole answer for each of many tokens would freeze the page. */
 const DRAW_MS = 80;
+/** How X-Izar-Omitted names the messages that did not fit. */
+const TRUNCATED = "messages=truncated";
 
 /** @type {Record<string, string>} */
 const ENDINGS = { length: t("cut off at the token limit"), content_filter: t("ended by the word filter or the guard") };
@@ -43,13 +45,19 @@ export class Answer {
 
   /** @param {Fields} request @param {AbortController} controller */
   async stream(request, controller) {
-    const body = { ...request, stream: true, stream_options: { include_usage: true } };
+    const body = { ...request, truncation: "auto", stream: true, stream_options: { include_usage: true } };
     const options = { body, secret: session.projectSecret, signal: controller.signal };
     this.#model.textContent = this.#asked = `${request.model}`;
     try {
       const response = await withinRate(() => send("POST", "/v1/chat/completions", options));
       this.#request = response.headers.get("X-Request-Id");
-      const omitted = omissions(response.headers.get("X-Izar-Omitted") ?? "").join(", ");
+      const header = response.headers.get("X-Izar-Omitted") ?? "";
+      const others = header.replace(TRUNCATED, "");
+      if (others !== header) {
+        const note = t("The conversation is too long for this model, so it did not read the oldest messages.");
+        this.#figures.before(h("div", { class: "warning" }, note));
+      }
+      const omitted = omissions(others).join(", ");
       if (omitted) this.#figures.before(h("div", { class: "warning" }, t("Left out or in doubt: {0}", omitted)));
       for await (const line of lines(response, controller)) {
         const data = line.startsWith("data:") && line.slice(5).trim();

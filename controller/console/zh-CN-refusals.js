@@ -250,6 +250,8 @@ export const REFUSALS = {
   "route {0}: {1}": "路由 {0}：{*1}",
   "there is no route {0}; see izar routes list": "路由 {0} 不存在",
   "there is no deployment {0}": "模型服务 {0} 不存在",
+  "{0} is a route, which has only the option truncate_inputs; set others on its deployments":
+    "{0} 是路由，只有 truncate_inputs 一个选项。其他选项请在它的模型服务上设置",
   "route {0} has no weighted target {1}; add it with izar routes set":
     "路由 {0} 没有带权重的目标 {1}，请用 izar routes set 添加",
   "it has more than {0} targets and fall-backs": "目标和备用目标超过 {0} 个",

@@ -330,6 +330,8 @@ export default {
   "Later turns of these conversations are erased too, even those of other users.":
     "这些对话的后续轮次即使属于其他用户，也会一并擦除。",
   "Latest download": "最近的下载",
+  "The conversation is too long for this model, so it did not read the oldest messages.":
+    "对话超出该模型的上下文长度，模型未读取最早的消息。",
   "Left out or in doubt: {0}": "已略去或可能有误的内容：{0}",
   "Let texts pass unchecked while the guard fails": "护栏故障时不经检查直接放行",
   "Library": "模型库",

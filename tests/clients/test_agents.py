@@ -159,6 +159,18 @@ class Scripted(Isolated):
             self.assertEqual(agent.run_sync(QUESTION).output, Stock(count=417), api)
         self.assertEqual(self.calls, ["bolts"] * 2)
 
+    def test_pydantic_ai_stops_at_a_full_context_unless_it_asks_for_truncation(self):
+        history = [
+            pydantic_ai.ModelRequest.user_text_prompt("lamp " * scripted.CONTEXT),
+            pydantic_ai.ModelResponse([pydantic_ai.TextPart("Noted.")]),
+        ]
+        for api in ("openai-chat", "openai-responses", "anthropic"):
+            agent = pydantic_ai.Agent(f"{api}:scripted")
+            with self.assertRaisesRegex(pydantic_ai.ModelHTTPError, "truncation"):
+                agent.run_sync("bolts=417", message_history=history)
+            settings = {"extra_body": {"truncation": "auto"}}
+            self.assertEqual(agent.run_sync("bolts=417", message_history=history, model_settings=settings).output, FINAL)
+
     def test_a_hosted_model_calls_a_tool_with_a_number_that_it_never_sees(self):
         def copies(body):
             last = body["messages"][-1]

@@ -65,11 +65,19 @@ def a_tool_and_its_result_reach_the_model():
 
 
 @test
+def a_long_chat_is_refused_until_an_operator_has_it_cut():
+    messages = [{"role": "user", "content": "tax law " * 9000}, {"role": "assistant", "content": "Noted."}, *QUESTION]
+    status, message = refusal(client.chat, MODEL, messages, options=GREEDY)
+    assert status == 400 and "--truncate-inputs" in message, message
+    assert "Paris" in client.chat(os.environ["IZAR_TRUNCATING"], messages, options=GREEDY).message.content
+
+
+@test
 def embeddings():
-    vectors = client.embed(EMBEDDER, ["a cat", "a kitten", "tax law " * 400]).embeddings
+    vectors = client.embed(EMBEDDER, ["a cat", "a kitten", "tax law " * 400], truncate=True).embeddings
     near, far = (sum(a * b for a, b in zip(vectors[0], other, strict=True)) for other in vectors[1:])
     assert near > far + 0.3 and client.embeddings(EMBEDDER, "a cat").embedding == vectors[0]
-    assert refusal(client.embed, EMBEDDER, "tax law " * 400, truncate=False)[0] == 400
+    assert refusal(client.embed, EMBEDDER, "tax law " * 400)[0] == 400
 
 
 @test

@@ -47,8 +47,9 @@ class OpenWebUI(Cluster):
         page = self.open(kind, connection)
         self.assertIn(model, [one["id"] for one in page.get("/api/models").json()["data"]])
 
-        def ask(question, **more):
-            body = {"model": model, "messages": [{"role": "user", "content": question}], "stream": True, **more}
+        def ask(question, earlier=(), **more):
+            messages = [*earlier, {"role": "user", "content": question}]
+            body = {"model": model, "messages": messages, "stream": True, **more}
             answer = page.post("/api/chat/completions", json=body | {"params": {"temperature": 0, "max_tokens": 60}})
             events = [
                 json.loads(line[6:])
@@ -61,6 +62,12 @@ class OpenWebUI(Cluster):
             return text or answer.text
 
         self.assertIn("Paris", ask("What is the capital of France?"))
+
+        long = [{"role": "user", "content": "tax law " * 9000}, {"role": "assistant", "content": "Noted."}]
+        self.izar("models set smol --truncate-inputs false")
+        self.assertIn("--truncate-inputs", page.post("/api/chat/completions", json={"model": model, "messages": long[:1]}).text)
+        self.izar("models set smol --truncate-inputs true")
+        self.assertIn("Paris", ask("What is the capital of France?", long))
 
         question = "What is the daily dose of Velotrin?"
         self.assertNotIn("35 mg", ask(question))

@@ -215,7 +215,9 @@ class Api(Cluster):
         answers = [client.chat.complete(model="echo", messages=[system, user], max_tokens=1)["data"]]
         for _ in range(3):
             context = answers[0]["context_id"]
-            answers.append(client.chat.complete(model="echo", messages=[user], max_tokens=1, context_id=context)["data"])
+            turn = {"model": "echo", "messages": [user], "max_tokens": 1, "context_id": context}
+            answers.append(client.chat.complete(**turn, truncation="auto")["data"])
+        self.assertIn("`truncation`", str(self.refused(40001, client.chat.complete, **turn)))
         kept = [system, user, {"role": "assistant", "content": answers[-2]["text"]}, user]
         self.assertEqual(answers[-1]["usage"], client.chat.complete(model="echo", messages=kept, max_tokens=1)["data"]["usage"])
 

@@ -258,18 +258,15 @@ class Meaning(Models):
         self.ask("/v1/responses", 400, **request)
         cut = self.ask("/v1/responses", truncation="auto", **request)
         self.assertEqual((cut.headers["x-izar-omitted"], cut.json()["truncation"]), ("input=truncated", "auto"))
-        self.assertEqual(
-            self.ask("/api/chat", model="qwen3", **body("ollama", long)).headers["x-izar-omitted"], "messages=truncated"
-        )
-        self.ask("/api/chat", 400, model="qwen3", truncate=False, **body("ollama", long))
 
         half = {"model": "qwen3", "input": "~" * 2100, "max_output_tokens": 1}
         half["previous_response_id"] = self.ask("/v1/responses", **half).json()["id"]
-        self.assertEqual(self.ask("/v1/responses", **half).headers["x-izar-omitted"], "stored_turns=truncated")
-        self.ask("/v1/responses", 400, truncation="disabled", **half)
+        self.ask("/v1/responses", 400, **half)
+        cut = self.ask("/v1/responses", truncation="auto", **half)
+        self.assertEqual(cut.headers["x-izar-omitted"], "stored_turns=truncated")
 
         unanswered = self.ask("/v1/conversations", items=[{"role": "user", "content": "~" * 5000}]).json()["id"]
-        self.ask("/v1/responses", 400, model="qwen3", conversation=unanswered, input="Sum it up.")
+        self.ask("/v1/responses", 400, model="qwen3", conversation=unanswered, input="Sum it up.", truncation="auto")
 
 
 class Routes(Models):

@@ -148,12 +148,12 @@ class Filter(Projects):
         self.assertEqual(self.izar(f"filters show {self.project}")["version"], version)
         self.assertIn({"word_list": version}, [act["after"] for act in self.izar("acts")["acts"]])
 
-    def test_the_arguments_of_a_tool_call_are_filtered(self):
+    def test_a_tool_call_with_a_masked_term_is_withheld(self):
         self.izar(f"models import {ROOT}/tests/golden/llama --name tiny")
         self.izar("models deploy tiny")
         self.set_list("[names] mask output\nnightingale\n")
         schema = {"type": "object", "properties": {"a": {"const": "Nightingale"}}, "required": ["a"], "additionalProperties": False}
         tools = [{"type": "function", "function": {"name": "f", "parameters": schema}}]
         until(lambda: all(self.izar("status", at)["deployments"][-1]["ready"] for at in range(3)))
-        call = self.chat(model="tiny", tools=tools, tool_choice="required", max_tokens=120, seed=1).choices[0].message.tool_calls[0]
-        self.assertEqual((call.function.name, json.loads(call.function.arguments)), ("f", {"a": "*" * 11}))
+        [choice] = self.chat(model="tiny", tools=tools, tool_choice="required", max_tokens=120, seed=1).choices
+        self.assertEqual((choice.message.tool_calls, choice.finish_reason), (None, "content_filter"))

@@ -179,7 +179,7 @@ class Frameworks(Cluster):
         self.assertEqual(self.post(CHAT, messages=[user("Hi")], **ask).json()["usage"]["total_tokens"], 64)
         for length, numbers in [(93, "100 tokens > 64"), (57, "64 tokens > 63")]:
             error = self.post(MESSAGES, 400, messages=[user("x" * length)], **ask).json()["error"]
-            self.assertEqual(error["message"], f"prompt is too long: {numbers} maximum")
+            self.assertRegex(error["message"], f"^prompt is too long: {numbers} maximum; ")
         huge = self.post(MESSAGES, 400, messages=[user("lamp " * 9000)], max_tokens=1)
         self.assertRegex(huge.text, r"prompt is too long: \d+ tokens > 1024 maximum")
 
@@ -211,9 +211,8 @@ class Frameworks(Cluster):
             error = self.post(path, 400, **{"prompt": "a", "suffix": "b", **wrong}).json()["error"]
             self.assertEqual(error["param"], "suffix")
 
-    def test_a_long_document_is_ranked_by_its_beginning(self):
+    def test_a_client_can_limit_the_documents_to_rank(self):
         ask = {"model": "small", "query": "owl", "documents": ["x" * 64, "x" * 65]}
-        self.assert_omitted(self.post("/v1/rerank", **ask), "documents[1]=truncated")
         limited = self.post("/v2/rerank", max_tokens_per_doc=10, **ask)
         self.assert_omitted(limited)
         self.assertEqual(limited.json()["usage"]["total_tokens"], 23)

@@ -252,7 +252,7 @@ class Contract(Guarded):
         self.service.judge = masks
         self.assertEqual(self.chat("The nurse?", extra_body=search).sources[0]["text"], "The nurse is 某人.")
 
-    def test_tools_and_their_calls_are_changed_in_both_directions(self):
+    def test_a_guard_changes_the_tools_and_calls_of_a_prompt_but_withholds_a_new_call(self):
         replies = [scripted.Reply(["weather"], scripted.call("look", who="Zelda"))]
         scripted.write(self.folder / "scripted", replies)
         self.izar(f"models import {self.folder}/scripted --name scripted")
@@ -269,7 +269,7 @@ class Contract(Guarded):
                 **asked, tools=[{"name": "look", "input_schema": {"type": "object"}}]
             ) as stream:
                 message = stream.get_final_message()
-        self.assertEqual((message.content[-1].input, message.stop_reason), ({"who": "某人"}, "tool_use"))
+        self.assertEqual(([one for one in message.content if one.type != "text"], message.stop_reason), ([], "refusal"))
         [call] = self.service.checks[-1]["tool_calls"]
 
         asked["messages"] += [
@@ -412,7 +412,7 @@ class Contract(Guarded):
         self.assertEqual(([one.flagged for one in judged], judged[2].reason), ([False, True, True], "it names Zelda"))
         [joined] = create(input=[{"type": "text", "text": part} for part in ("hello", "Zelda")]).results
         self.assertEqual((joined.flagged, joined.checked_by), (True, ["word_list", "guard"]))
-        self.assertEqual(self.unguarded.moderations.create(input="Zelda").results[0].checked_by, [])
+        self.assertRaisesRegex(openai.BadRequestError, "nothing can", self.unguarded.moderations.create, input="Zelda")
         for wrong in (None, 7, [], ["a"] * 33, [{"type": "image_url", "image_url": {"url": "data:,"}}]):
             self.assertRaisesRegex(openai.BadRequestError, "`input`", create, input=wrong)
 

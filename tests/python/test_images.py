@@ -231,9 +231,10 @@ class Stored(Sighted):
         # Narrow pictures have few tokens, so their number is what does not fit.
         strips = [noise(1, 90, 3)] * 40
         first = respond(self.api, *strips)
-        second = respond(self.api, *strips, previous_response_id=first.id)
+        self.assertRaises(openai.BadRequestError, respond, self.api, *strips, previous_response_id=first.id)
+        second = respond(self.api, *strips, previous_response_id=first.id, truncation="auto")
         self.assertEqual(outcome(second), outcome(first))
-        third = respond(self.api, *strips[:24], previous_response_id=second.id)
+        third = respond(self.api, *strips[:24], previous_response_id=second.id, truncation="auto")
         self.assertGreater(third.usage.input_tokens, first.usage.input_tokens * 1.5)
 
 

@@ -204,8 +204,8 @@ class Lists(Cluster):
         self.assertEqual(until(lambda: refusal(respond, store=True)), full)
         self.assertEqual(refusal(respond, background=True), full)
         self.assertEqual(refusal(client.files.create, file=("a.txt", b"a"), purpose="assistants"), full)
-        # A client that has not asked for storage gets its answer.
-        self.assertRaises(openai.NotFoundError, client.responses.retrieve, respond().id)
+        self.assertEqual(refusal(respond), full)
+        self.assertRaises(openai.NotFoundError, client.responses.retrieve, respond(store=False).id)
         self.assertIsNone(refusal(respond, client=self.openai(), store=True))
         self.assertEqual(client.responses.retrieve(kept.id).output_text, kept.output_text)
 

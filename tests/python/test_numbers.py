@@ -138,31 +138,18 @@ class Numbers(Cluster):
         trail = until(lambda: "cards" in (found := json.dumps(self.izar("audit search"))) and found)
         self.assertNotRegex(trail, f"{MOBILE}|{CARD}|li@example")
 
-    def test_streamed_json_and_tool_calls_stay_valid(self):
+    def test_streamed_json_and_tool_calls_with_a_masked_number_are_withheld(self):
         self.set_list(f"[personal] mask output {KINDS}\n")
         schema = {"type": "object", "const": {"a": int(MOBILE), "b": CARD}}
-        expected = {"a": masked(MOBILE), "b": masked(CARD)}
-
-        def deltas(**asked):
-            choices = [
-                choice
-                for chunk in self.chat(model="tiny", max_tokens=300, seed=1, stream=True, **asked)
-                for choice in chunk.choices
-            ]
-            self.assertIn(choices[-1].finish_reason, ("stop", "tool_calls"))
-            return [choice.delta for choice in choices]
-
-        text = deltas(response_format={"type": "json_schema", "json_schema": {"name": "s", "schema": schema}})
-        self.assertEqual(json.loads("".join(delta.content or "" for delta in text)), expected)
-        calls = deltas(
-            tools=[{"type": "function", "function": {"name": "f", "parameters": schema}}],
-            tool_choice="required",
-            parallel_tool_calls=False,
-        )
-        self.assertEqual(
-            json.loads("".join(call.function.arguments or "" for delta in calls for call in delta.tool_calls or [])),
-            expected,
-        )
+        tools = [{"type": "function", "function": {"name": "f", "parameters": schema}}]
+        for asked in (
+            {"response_format": {"type": "json_schema", "json_schema": {"name": "s", "schema": schema}}},
+            {"tools": tools, "tool_choice": "required", "parallel_tool_calls": False},
+        ):
+            chunks = self.chat(model="tiny", max_tokens=300, seed=1, stream=True, **asked)
+            choices = [choice for chunk in chunks for choice in chunk.choices]
+            self.assertEqual([one for one in choices if one.delta.content or one.delta.tool_calls], [])
+            self.assertEqual(choices[-1].finish_reason, "content_filter")
 
     def test_a_typed_field_may_get_a_label_and_a_number_keeps_its_type(self):
         vocabulary = json.loads((ROOT / "tests/golden/llama/tokenizer.json").read_text())["model"]["vocab"]

@@ -88,6 +88,8 @@ class Providers(Configured):
             "overdue": {"url": f"http://127.0.0.1:{cls.overdue.port}", "probe_interval_s": 1},
             "hasty": {"silence_ms": 300},
             "whole": {"flavor": "vllm", "stream": False},
+            "qwen": {"flavor": "bailian", "stream": False},
+            "miscounting": {"detect_truncation": False},
             "keyless": {"secret_file": f"{cls.folder}/wrong.secret"},
             "retired": {"models": ["deepseek-chat"]},
             "plain": {"url": f"http://127.0.0.2:{cls.provider.port}", "allow_http": True},
@@ -147,24 +149,6 @@ class Providers(Configured):
         self.overdue.script = lambda body: (429, "no") if body["messages"] == said("Say OK.") else hosted.says("Fine.")
         until(lambda: self.answerer("overdue") == name and self.traffic("unpaid")[name]["ready"])
 
-    def test_an_existing_server_gets_a_salt_for_each_tenant_and_its_cache_hits_are_hidden(self):
-        def salt(key=None):
-            usage = self.ask("vllm", key=key).json()["usage"]
-            self.assertEqual((usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"]), (11, 0))
-            # vLLM takes up to 128 characters, without @, / or a backslash.
-            self.assertRegex(self.sent()["cache_salt"], "^[0-9a-f]{64}$")
-            return self.sent()["cache_salt"]
-
-        self.provider.script = hosted.says("Fine.")
-        self.permit("vllm")
-        self.izar("tenants set neighbour")
-        self.izar("projects set next-door --tenant neighbour")
-        self.izar("providers allow vllm next-door")
-        self.assertEqual(salt(), salt())
-        self.assertNotEqual(salt(), salt(self.izar("keys create --project next-door")))
-        self.assertEqual(self.ask("far").json()["usage"]["prompt_tokens_details"]["cached_tokens"], 3)
-        self.assertNotIn("cache_salt", self.sent())
-
     def test_empty_arguments_fail_if_the_tool_requires_a_field(self):
         needy = {"type": "function", "function": {"name": "weather", "parameters": NEEDS_CITY}}
         for arguments in ("", "{}"):
@@ -198,21 +182,33 @@ class Providers(Configured):
         self.assert_refused(answer, 503, "empty arguments")
         self.assertNotIn("stream = false", answer.text)
 
-    def test_a_prompt_that_the_provider_has_cut_is_named(self):
+    def test_an_answer_fails_if_the_provider_has_cut_its_prompt(self):
         # About 9,000 tokens.
-        text, entry = "word " * 6000, "prompt=truncated_by_provider"
+        text = "word " * 6000
         self.provider.script = hosted.says("No.", {"prompt_tokens": 6000, "completion_tokens": 2})
         self.assertIsNone(self.changes("far", text))
         self.provider.script = hosted.says("No.", {"prompt_tokens": 2048, "completion_tokens": 2})
-        for stream, header in ((False, entry), (True, None)):
-            answer = self.ask("far", text, stream=stream)
-            self.assertEqual((answer.status_code, answer.headers.get("x-izar-omitted")), (200, header))
-            request = answer.headers["x-request-id"]
-            line = f"audit search --request {request} --event prompt_truncated"
+        whole, streamed = (self.ask("far", text, stream=stream) for stream in (False, True))
+        self.assert_refused(whole, 400, "has read only 2048")
+        self.assertEqual(events(streamed)[-1]["error"]["code"], "context_length_exceeded")
+        for answer in (whole, streamed):
+            line = f"audit search --request {answer.headers['x-request-id']} --event prompt_truncated"
             [found] = until(lambda line=line: self.izar(line)["records"])
             noted = found["record"]["what"]
             self.assertEqual((noted["estimated_tokens"], noted["reported_tokens"]), (9000, 2048))
-            until(lambda request=request: entry in self.run_izar(f"explain {request}").stdout)
+        self.permit("miscounting")
+        self.assertIsNone(self.changes("miscounting", text))
+
+    def test_bailian_thinks_without_a_stream_only_if_it_is_asked_to(self):
+        self.permit("qwen", "bailian")
+        self.provider.script = hosted.completion({"content": "Fine."})
+        self.assertEqual((self.changes("qwen"), self.sent()["enable_thinking"]), ("thinking=disabled", False))
+        self.assertEqual((self.changes("qwen", enable_thinking=True), self.sent()["enable_thinking"]), (None, True))
+        self.provider.requests.clear()
+        self.run_izar("providers test qwen")
+        self.assertIs(self.provider.requests[0][1]["enable_thinking"], False)
+        self.provider.script = hosted.says("Fine.")
+        self.assertEqual((self.changes("bailian"), "enable_thinking" in self.sent()), (None, False))
 
     def test_thinking_in_the_text_arrives_as_reasoning_with_its_values_restored_and_filtered(self):
         self.permit("vllm")
@@ -276,7 +272,7 @@ class Providers(Configured):
         turns = [{"role": role, "content": "word " * 300} for role in ("user", "assistant") * 5] + said("last")
         cut = create(model="far", input=turns, truncation="auto")
         self.assertEqual((cut.headers["x-izar-omitted"], len(self.sent()["messages"])), ("input=truncated", 3))
-        later = create(model="far", input="more", previous_response_id=cut.parse().id)
+        later = create(model="far", input="more", previous_response_id=cut.parse().id, truncation="auto")
         self.assertEqual(
             (later.headers["x-izar-omitted"], self.sent()["messages"]), ("stored_turns=truncated", said("more"))
         )

@@ -82,7 +82,8 @@ class Published(Cluster):
         for model in ("xlm-roberta-cross", "qwen3-reranker"):
             for case in reference(model):
                 expected = 1 / (1 + math.exp(-case["result"][0]))
-                self.assertAlmostEqual(self.score(model, case["query"], case["text"]), expected, 5)
+                score = self.score(model, case["query"], case["text"], truncate_prompt_tokens=-1)
+                self.assertAlmostEqual(score, expected, 5)
             self.post("embeddings", 400, model=model, input="a")
         self.assertNotEqual(self.score(model, "a", "b"), self.score(model, "a", "b", instruction="Be strict"))
         refusal = self.post("rerank", 400, model=model, query="a", documents=["b"], instruction="long " * 700)

@@ -44,14 +44,15 @@ class Responses(Cluster):
         self.assertRaises(openai.NotFoundError, self.create, previous_response_id=root.id, **once)
         self.create(previous_response_id=right.id)
 
-    def test_other_projects_see_nothing_and_full_storage_refuses_only_those_who_insist(self):
+    def test_other_projects_see_nothing_and_full_storage_refuses_what_should_be_stored(self):
         self.change("tenants set full --context-mib 0")
         self.change("projects set other --tenant full")
         key, ours = self.change("keys create --project other")["key"], self.create()
         for call in (self.api(0, key).retrieve, self.api(0, key).cancel, self.api(0, key).delete):
             self.assertRaises(openai.NotFoundError, call, ours.id)
         self.assertRaises(openai.NotFoundError, self.create, 0, key, previous_response_id=ours.id)
-        self.assertFalse(self.create(0, key).store)
+        self.assertFalse(self.create(0, key, store=False).store)
+        self.assertRaisesRegex(openai.RateLimitError, "`store`", self.create, 0, key)
         self.assertRaises(openai.RateLimitError, self.create, 0, key, store=True)
 
     def test_a_bearer_key_cannot_erase_a_signed_conversation(self):

@@ -113,5 +113,5 @@ def add_former_documents(recording: Recording) -> None:
 def note_a_truncated_prompt(recording: Recording) -> None:
     """The provider counts five tokens in every prompt."""
     body = chat("mixed", "A long story. " * 1500)
-    recording.testbed.api(recording.keys["support"], "POST /v1/chat/completions", body)
+    recording.testbed.request(recording.keys["support"], "POST /v1/chat/completions", body)
     note_records(recording, "--event prompt_truncated")

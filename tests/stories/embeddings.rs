@@ -36,7 +36,7 @@ out["packed"] = [one.embedding for one in packed.data]
 out["plain"] = [one.embedding for one in plain.data]
 out["usage"] = plain.usage.model_dump()
 out["model"] = plain.model
-out["tokens"] = embed(input=[list(b"one two three")]).data[0].embedding
+out["tokens"] = embed(input=[list(b"one two three")], extra_body={"trust_token_ids": True}).data[0].embedding
 out["short"] = embed(input="zebra", dimensions=4).data[0].embedding
 # What LangChain sends for "tiktoken is great!", unless it is told to send text.
 out["foreign"] = refused(input=[[83, 1609, 5963, 374, 2294, 0]])
@@ -180,16 +180,14 @@ fn the_cross_encoder_scores_like_sentence_transformers(client: &Client) {
         );
     }
 
-    body["documents"] = json!(["word ".repeat(505)]);
-    let long = client.post("/v1/rerank", &body).unwrap();
-    assert_eq!(
-        long.header("x-izar-omitted"),
-        Some("documents[0]=truncated")
-    );
+    let answer_at_end = "Cats sleep all day. ".repeat(150) + "Paris is the capital of France.";
+    body["documents"] = json!([answer_at_end]);
+    let score = |ranked: &Value| ranked["results"][0]["relevance_score"].as_f64().unwrap();
+    let whole = client.post("/v1/rerank", &body).unwrap().json();
     body["truncate_prompt_tokens"] = json!(-1);
     let cut = client.post("/v1/rerank", &body).unwrap().json();
     assert_eq!(cut["usage"]["total_tokens"], 512, "{cut}");
-    assert_eq!(cut["results"], long.json()["results"]);
+    assert!(score(&whole) > 10.0 * score(&cut), "{whole} {cut}");
     body["max_tokens_per_doc"] = json!(10);
     body["max_tokens_per_query"] = json!(2);
     let short = client.post("/v1/rerank", &body).unwrap().json();

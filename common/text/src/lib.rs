@@ -44,7 +44,7 @@ pub use embedding::{EmbeddingConfig, EmbeddingPrompts, PoolingMode};
 use grammar::style::{MarkerToken, ToolAndThinkingSyntax};
 use images::{ImageMarkedChat, ImagePromptFormat};
 pub use izar_vision::ImageProcessor;
-pub use pair::{RerankPair, RerankQuery};
+pub use pair::RerankQuery;
 use special::SpecialTokenEscaper;
 pub use speech::WhisperTokens;
 pub use stop::{StopMatcher, StopMatcherOutput};

@@ -23,14 +23,6 @@ pub struct RerankQuery<'a> {
     empty_pair: Vec<TokenId>,
 }
 
-/// A query with one document.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RerankPair {
-    pub tokens: Vec<TokenId>,
-    /// Whether a text was cut to make the pair fit.
-    pub is_truncated: bool,
-}
-
 struct TokenizedText<'a> {
     text: &'a str,
     tokens: Vec<PositionedToken>,
@@ -97,13 +89,13 @@ impl RerankQuery<'_> {
         document: &str,
         max_document_tokens: usize,
         max_tokens: usize,
-    ) -> Result<RerankPair, Error> {
+    ) -> Result<Vec<TokenId>, Error> {
         let document = TokenizedText::new(self.model, document, max_document_tokens)?;
         let lengths = [self.text.tokens.len(), document.tokens.len()];
         let mut budget =
             (max_tokens + RERANK_PAIR_SLACK_TOKENS).saturating_sub(self.empty_pair.len());
         loop {
-            let kept_lengths @ [query_tokens, document_tokens] = longest_first(lengths, budget);
+            let [query_tokens, document_tokens] = longest_first(lengths, budget);
             let tokens = match (&self.model.pair_template, &self.empty_pair[..]) {
                 (None, [first, middle @ .., last]) => [
                     &[*first],
@@ -119,10 +111,7 @@ impl RerankQuery<'_> {
                 )?,
             };
             if tokens.len() <= max_tokens || budget == 0 {
-                return Ok(RerankPair {
-                    tokens,
-                    is_truncated: kept_lengths != lengths,
-                });
+                return Ok(tokens);
             }
             // Shrink the budget in proportion, because a marker that stays text takes several tokens.
             let [allowed, used] =

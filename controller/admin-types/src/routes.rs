@@ -14,6 +14,9 @@ pub struct SetRouteRequest {
     pub fallbacks: Vec<DeploymentId>,
     /// A hosted model, as `provider/model`. It is tried last. Targets and fall-backs may be hosted too.
     pub hosted: Option<DeploymentId>,
+    /// Cut conversations and texts that are too long, instead of refusing them. If it is missing, the route keeps its setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub truncate_inputs: Option<bool>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -40,6 +43,9 @@ pub struct RouteView {
     /// The targets and fall-backs that are hosted models.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also_hosted: Vec<DeploymentId>,
+    /// Conversations and texts that are too long are cut instead of refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub truncate_inputs: bool,
     /// For each model. An alias has none.
     pub traffic: Vec<RouteTraffic>,
 }

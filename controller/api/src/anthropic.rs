@@ -10,7 +10,7 @@ use izar_common::chat::{FinishReason, TokenUsage};
 use izar_gateway::dialect::{ApiDialect, RequestCredential};
 use izar_gateway::response::status_code;
 use izar_gateway::{body, headers};
-use izar_inference::error::{Error, ProviderFailureClass};
+use izar_inference::error::{Error, PROMPT_TRUNCATION_ADVICE, ProviderFailureClass};
 use izar_inference::input::InferenceRequest;
 use izar_inference::output::{
     self, AnswerChoice, AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter,
@@ -145,7 +145,9 @@ fn error_message(error: &Error) -> String {
     };
     // A prompt that fills the context exactly leaves no room for an answer.
     let max_tokens = (max_context as usize).min(tokens.saturating_sub(1));
-    format!("prompt is too long: {tokens} tokens > {max_tokens} maximum{note}")
+    format!(
+        "prompt is too long: {tokens} tokens > {max_tokens} maximum{note}; {PROMPT_TRUNCATION_ADVICE}"
+    )
 }
 
 /// Fields that Anthropic's schema requires in a message's `usage`, and for which Izar has no values.
@@ -241,14 +243,17 @@ fn content_blocks<'a>(
         AnthropicContentBlock::ToolUse {
             id: output::tool_call_id(metadata.turn, 0, number),
             name: &call.name,
-            input: parse_tool_input(&call.arguments),
+            input: parse_tool_input(&call.arguments, &choice.ending),
         }
     }));
     blocks
 }
 
 /// Parses the arguments of a tool call. Those of a truncated answer are incomplete; `stop_reason` says so.
-fn parse_tool_input(arguments: &str) -> Value {
+fn parse_tool_input(arguments: &str, ending: &ChoiceEnding) -> Value {
+    if ending.has_tool_calls {
+        return izar_text::answer_parser::arguments_object(arguments);
+    }
     match serde_json::from_str(arguments) {
         Ok(input @ Value::Object(_)) => input,
         _ => json!({}),

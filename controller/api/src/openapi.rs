@@ -20,6 +20,13 @@ use serde_json::{Value, json};
 pub use schema::{FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, field_doc};
 pub use shape::{OpenApiFieldTypes, object_or};
 
+/// The field `truncation`, which several dialects have.
+pub const TRUNCATION_FIELD_DOC: FieldDoc = field_doc(
+    "truncation",
+    "`auto` leaves out the oldest messages until the rest fits; `disabled` refuses instead.",
+)
+.constrained(&[OpenApiFieldConstraint::OneOf(&["auto", "disabled"])]);
+
 mod errors;
 mod samples;
 mod schema;

@@ -326,6 +326,7 @@ fn parse_embeddings_request(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Erro
         pools: Default::default(),
         texts: texts.into_iter().map(Prompt::Text).collect(),
         query_count: 0,
+        trusts_token_ids: false,
         field_of: Box::new(|at| format!("input[{at}]")),
         truncation: fields
             .truncate_prompt_tokens

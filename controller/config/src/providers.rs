@@ -38,8 +38,11 @@ pub struct Settings {
     #[serde(default = "default::<120_000>")]
     pub silence_ms: u32,
     /// Whether answers are asked for as streams. With false, each arrives whole, and must do so within `silence_ms`. Default: true.
-    #[serde(default = "default_stream")]
+    #[serde(default = "default_on")]
     pub stream: bool,
+    /// Whether an answer fails if the provider reports far fewer prompt tokens than were sent. Turn it off only for a server whose counts are wrong. Default: true.
+    #[serde(default = "default_on")]
+    pub detect_truncation: bool,
     /// Whether its models read images. Default: false.
     #[serde(default)]
     pub images: bool,
@@ -76,7 +79,7 @@ fn default<const N: u32>() -> u32 {
     N
 }
 
-fn default_stream() -> bool {
+fn default_on() -> bool {
     true
 }
 

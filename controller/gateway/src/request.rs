@@ -67,9 +67,6 @@ const IDEMPOTENT_REPLAYED_HEADER: HeaderName = HeaderName::from_static("idempote
 /// How often a request with an Idempotency-Key is attempted. An attempt fails if another request
 /// with the same key was recorded first, or has just ended.
 const MAX_IDEMPOTENCY_ATTEMPTS: usize = 3;
-/// How often a request is admitted while other requests reserve the quota that it has counted on. Each attempt halves
-/// the remaining quota.
-const MAX_QUOTA_RESERVATION_ATTEMPTS: usize = 8;
 
 /// Why a stream cannot be resumed by its id alone.
 const RESUME_REQUEST_GONE_REASON: &str = "no agent has the request any more (agents keep it for 30 s after the end of the answer, or after the loss of the controller), or another API key sent it";
@@ -209,18 +206,7 @@ async fn parse_and_respond(
         }
         RequestIntent::StartTurn => {
             let idempotency = read_idempotency_hashes(gateway, headers, &envelope)?;
-            if request.options.max_tokens.is_none() && envelope.caller.has_quota() {
-                Box::pin(start_turn_within_quota(
-                    gateway,
-                    envelope,
-                    request,
-                    idempotency,
-                    intake_permit,
-                ))
-                .await
-            } else {
-                start_turn(gateway, envelope, request, idempotency, Some(intake_permit)).await
-            }
+            start_turn(gateway, envelope, request, idempotency, Some(intake_permit)).await
         }
     }
 }
@@ -276,43 +262,6 @@ async fn start_turn(
                 intake_permit,
             )
             .await
-        }
-    }
-}
-
-/// Starts a turn whose token limit depends on what its quota has left. If another request has reserved a part of that
-/// first, this one is admitted again, and gets a lower limit.
-async fn start_turn_within_quota(
-    gateway: &Gateway,
-    mut envelope: AuthorizedRawRequest,
-    mut request: Box<InferenceRequest>,
-    idempotency: Option<IdempotencyHashes>,
-    intake_permit: Permit<ApiKeyId>,
-) -> Result<Response<Body>, Error> {
-    let mut intake_permit = Some(intake_permit);
-    let mut retries = 1..MAX_QUOTA_RESERVATION_ATTEMPTS;
-    loop {
-        let tokens_left_before = gateway.quotas.tokens_left(&envelope.caller);
-        let has_one_prompt = request.prompts.len() == 1;
-        match start_turn(
-            gateway,
-            envelope.clone(),
-            request,
-            idempotency,
-            intake_permit.take(),
-        )
-        .await
-        {
-            Err(Error::RateLimited { .. } | Error::QuotaExhausted { .. })
-                if has_one_prompt
-                    && gateway.quotas.tokens_left(&envelope.caller) < tokens_left_before
-                    && retries.next().is_some() =>
-            {
-                // A worker may have begun the refused turn.
-                envelope.ctx.turn_id = TurnId::random(wall_ms());
-                request = parse_request(envelope.dialect, &envelope.body)?;
-            }
-            result => return result,
         }
     }
 }
@@ -534,6 +483,7 @@ async fn respond_with_model(
     drop(intake_permit);
 
     let cacheable = admitted.delivery.cacheable.clone();
+    let quota_limit = admitted.delivery.quota_limit.clone();
     let mut omissions = admitted.delivery.omissions.clone();
     let mut response = if admitted.delivery.stream {
         let event_writer = dialect.event_writer(&metadata);
@@ -550,9 +500,6 @@ async fn respond_with_model(
     } else {
         let answer = gateway.inference.answer(admitted).await?;
         let mut response = json_response(dialect.write_answer(&metadata, &answer));
-        if answer.is_prompt_truncated {
-            omissions.add_provider_truncation();
-        }
         if answer.usage.is_estimate {
             response.headers_mut().insert(
                 USAGE_ESTIMATED_HEADER,
@@ -563,6 +510,9 @@ async fn respond_with_model(
     };
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID_HEADER, request_id_value(metadata.turn));
+    if let Some(quota_limit) = quota_limit {
+        quota_limit.add_omission(&mut omissions);
+    }
     headers::write_omitted(&omissions, headers);
     if let Some(cacheable) = cacheable {
         headers::write_cache_result(&cacheable, headers);

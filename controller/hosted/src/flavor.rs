@@ -21,12 +21,13 @@ pub struct ProviderRequestQuirks {
     pub refused_while_thinking: &'static [&'static str],
     /// The fields that it ignores while the model thinks.
     pub ignored_while_thinking: &'static [&'static str],
+    /// Some of its models refuse a request that is no stream, unless it turns thinking off.
+    pub thinking_needs_stream: bool,
     /// The sampling fields that it has beyond OpenAI's.
     pub extra_sampling_fields: &'static [&'static str],
     /// The most stop strings.
     pub max_stop_strings: usize,
-    /// All tenants would share the server's prefix cache. So it gets a salt for each, and because it may ignore that,
-    /// no client learns its count of cached tokens.
+    /// The server's prefix cache can be divided by a `cache_salt`, so it gets one for each project.
     pub shares_prefix_cache: bool,
     /// A code that means a rate limit here, and something else at other providers.
     pub rate_limit_code: Option<&'static str>,
@@ -74,6 +75,7 @@ const OPENAI_REQUEST_QUIRKS: ProviderRequestQuirks = ProviderRequestQuirks {
     needs_json_word: true,
     refused_while_thinking: &[],
     ignored_while_thinking: &[],
+    thinking_needs_stream: false,
     extra_sampling_fields: &[],
     max_stop_strings: usize::MAX,
     shares_prefix_cache: false,
@@ -112,6 +114,7 @@ impl ProviderRequestQuirks {
                 supports_reasoning_effort: false,
                 schema_support: JsonSchemaSupport::InPrompt,
                 refused_while_thinking: &["tool_choice", "response_format"],
+                thinking_needs_stream: true,
                 rate_limit_code: Some("insufficient_quota"),
                 extra_sampling_fields: &["top_k"],
                 ..OPENAI_COMPATIBLE_REQUEST_QUIRKS

@@ -15,12 +15,13 @@ pub(crate) mod hosted;
 mod identity;
 pub mod images;
 mod prompt;
-mod quota_limit;
+pub mod quota_limit;
 mod references;
 mod sampling;
 mod substitutes;
 mod tokenize;
 mod trim;
+pub mod windows;
 mod word_tokens;
 
 use std::collections::BTreeSet;
@@ -142,6 +143,7 @@ impl InferenceService {
         if let Some(word_list_check) = &mut gate_result.word_list_check {
             word_list_check.answer_schemas = answer_schemas;
         }
+        let is_structured = request.options.grammar.is_some();
         let prompt = tokenize_prompt(self, &model, &mut request, &mut memory).await?;
         let mut generation_plan =
             plan_generation(self, &model, &mut request, &prompt, &mut memory).await?;
@@ -168,9 +170,11 @@ impl InferenceService {
             answer_parser: generation_plan.answer_parser,
             hides_reasoning: options.reasoning == ReasoningPlacement::Hidden,
             single_tool_call: !options.parallel_tool_calls,
+            is_structured,
             word_list_check: gate_result.word_list_check,
             guard_check: gate_result.guard_check,
             cacheable: identity.cacheable,
+            quota_limit: generation_plan.quota_limit,
             omissions: options.omissions,
         };
         let job_spec = WorkerJobSpec {

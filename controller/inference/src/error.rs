@@ -21,6 +21,10 @@ use crate::permits::PermitTimeoutError;
 /// A message lists at most this many models.
 const MAX_MODELS_LISTED_IN_ERROR: usize = 50;
 
+/// How a prompt that is too long can be answered after all.
+pub const PROMPT_TRUNCATION_ADVICE: &str = "shorten it, or let Izar leave out a conversation's oldest messages: \
+    send `truncation`: \"auto\" (in Ollama's API, `truncate`: true), or ask an operator to set --truncate-inputs";
+
 /// Why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -93,7 +97,7 @@ pub enum Error {
     Unsupported { field: String, detail: String },
     #[error(
         "this model's maximum context length is {max_context} tokens, but the request needs {}: \
-         {prompt} for the prompt and {max_tokens} for max_tokens",
+         {prompt} for the prompt and {max_tokens} for max_tokens; {PROMPT_TRUNCATION_ADVICE}",
         max_tokens.saturating_add(u64::from(*prompt))
     )]
     ContextLengthExceeded {
@@ -125,7 +129,8 @@ pub enum Error {
     WrongMethod { method: String, path: String },
     /// `min_tokens` is a lower bound: tokenizing stopped once the prompt was known to be too long.
     #[error(
-        "this model's maximum context length is {max_context} tokens, but the prompt has more than {min_tokens}"
+        "this model's maximum context length is {max_context} tokens, but the prompt has more than {min_tokens}; \
+         {PROMPT_TRUNCATION_ADVICE}"
     )]
     PromptTooLong {
         field: &'static str,
@@ -259,6 +264,8 @@ pub enum ProviderFailureClass {
     FailedBeforeOutput,
     /// It failed after its first token.
     FailedMidStream,
+    /// It has answered, but the model has broken a schema, a forced call or a placeholder.
+    InvalidAnswer,
     RateLimited {
         retry_after_s: u32,
     },
@@ -267,6 +274,8 @@ pub enum ProviderFailureClass {
         max_context: u32,
         prompt_tokens: u32,
     },
+    /// It has answered, but read only a part of the prompt.
+    CutPrompt,
     Filtered,
     /// It refused a request that Izar finds valid, perhaps naming a field.
     Rejected(Option<&'static str>),
@@ -590,7 +599,8 @@ impl Error {
             Error::Provider { fault, .. } => match *fault {
                 ProviderFailureClass::Down
                 | ProviderFailureClass::FailedBeforeOutput
-                | ProviderFailureClass::FailedMidStream => {
+                | ProviderFailureClass::FailedMidStream
+                | ProviderFailureClass::InvalidAnswer => {
                     spec(503, ERROR_TYPE_SERVER, "provider_unavailable", Some(2))
                 }
                 ProviderFailureClass::RateLimited { retry_after_s } => spec(
@@ -599,12 +609,14 @@ impl Error {
                     "rate_limit_exceeded",
                     Some(retry_after_s),
                 ),
-                ProviderFailureClass::PromptTooLong { .. } => spec(
-                    400,
-                    ERROR_TYPE_INVALID_REQUEST,
-                    "context_length_exceeded",
-                    None,
-                ),
+                ProviderFailureClass::PromptTooLong { .. } | ProviderFailureClass::CutPrompt => {
+                    spec(
+                        400,
+                        ERROR_TYPE_INVALID_REQUEST,
+                        "context_length_exceeded",
+                        None,
+                    )
+                }
                 ProviderFailureClass::Filtered => {
                     spec(400, ERROR_TYPE_INVALID_REQUEST, "content_filter", None)
                 }
@@ -639,7 +651,7 @@ impl Error {
                 ..
             } => *field,
             Error::Provider {
-                fault: ProviderFailureClass::PromptTooLong { .. },
+                fault: ProviderFailureClass::PromptTooLong { .. } | ProviderFailureClass::CutPrompt,
                 ..
             } => Some("messages"),
             Error::UnknownModel { .. } => Some("model"),

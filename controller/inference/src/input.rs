@@ -14,6 +14,7 @@ use serde_json::Value;
 use crate::attachments::AttachmentKindsAndErrors;
 use crate::end_user::EndUserNameHash;
 use crate::error::Error;
+use crate::models::ResolvedModel;
 use crate::omissions::OmittedRequestFields;
 use crate::routes::ChosenRouteTarget;
 
@@ -61,15 +62,48 @@ pub struct PromptTruncationOptions {
     pub keeps_beginning: bool,
 }
 
-/// What happens to a conversation that exceeds the model's context length.
+/// What a client wants done with an input that exceeds the model's context length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum PromptOverflowPolicy {
-    /// The oldest stored turns are left out. The request's own messages must fit.
+    /// It has not said. The input is refused, unless an operator has turned truncation on.
     #[default]
-    TrimStored,
-    /// The request's own earlier messages are left out as well.
-    TrimAll,
+    Unspecified,
+    /// A conversation loses its oldest messages.
+    Truncate,
     Refuse,
+}
+
+impl PromptOverflowPolicy {
+    /// Reads the field `truncation`.
+    pub fn parse(value: Option<&str>) -> Result<Self, Error> {
+        match value {
+            None => Ok(Self::Unspecified),
+            Some("auto") => Ok(Self::Truncate),
+            Some("disabled") => Ok(Self::Refuse),
+            Some(_) => Err(Error::invalid(
+                "truncation",
+                "`truncation` must be auto or disabled",
+            )),
+        }
+    }
+
+    /// Reads a switch, such as Ollama's `truncate`.
+    pub fn from_switch(truncates: Option<bool>) -> Self {
+        match truncates {
+            None => Self::Unspecified,
+            Some(true) => Self::Truncate,
+            Some(false) => Self::Refuse,
+        }
+    }
+
+    /// Whether Izar may leave out a part of an input. The client's word comes before the operator's.
+    pub fn allows_truncation(self, model: &ResolvedModel) -> bool {
+        match self {
+            Self::Unspecified => model.truncates_inputs,
+            Self::Truncate => true,
+            Self::Refuse => false,
+        }
+    }
 }
 
 /// How large a client wants its images to be scaled. `None`: as the model's own settings say.
@@ -96,7 +130,7 @@ pub struct GenerationOptions {
     /// How many alternatives to each token are given with their log-probabilities; `None`: neither
     /// alternatives nor log-probabilities.
     pub logprobs: Option<u8>,
-    /// `None`: prompts that are too long are refused.
+    /// Set if the client wants a long prompt cut by tokens.
     pub truncation: Option<PromptTruncationOptions>,
     pub overflow: PromptOverflowPolicy,
     pub pixel_limits: ImagePixelLimits,
@@ -293,8 +327,8 @@ pub enum ConversationTarget {
     /// A turn that begins a tree, or follows any turn of one.
     Branch {
         parent: Option<TurnId>,
-        /// Whether the turn itself is stored; `None`: store it if there is spare storage.
-        keep: Option<bool>,
+        /// Whether the turn itself is stored.
+        keep: bool,
     },
     /// A turn that follows all others of the conversation which began with this one (`contexts::entries`).
     Conversation(TurnId),

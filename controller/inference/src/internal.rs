@@ -17,7 +17,7 @@ use crate::models::ModelTask;
 use crate::request_context::RequestContext;
 
 impl InferenceService {
-    /// Returns the vector of each text. A text that is too long is cut.
+    /// Returns the vector of each text. A text that is too long is read in windows.
     pub async fn embed(
         self: &Arc<Self>,
         caller: &ApiCaller,
@@ -52,19 +52,25 @@ impl InferenceService {
             texts: texts.into_iter().map(Prompt::Text).collect(),
             query_count: usize::from(task == ModelTask::Rankings),
             field_of: Box::new(|_| "query".to_owned()),
-            truncation: Some(EmbeddingInputTruncation::MaxContext),
+            trusts_token_ids: false,
+            // A chat must not fail because its question leaves a reranker no room for a passage.
+            truncation: Some(match task {
+                ModelTask::Rankings => EmbeddingInputTruncation::MaxContextReported,
+                _ => EmbeddingInputTruncation::Windows,
+            }),
             dimensions: None,
         };
-        let admitted = self
+        let (admitted, windows) = self
             .admit_embeddings_for(
                 GatedTextPurpose::Indexing,
                 ctx.next_turn(),
                 caller.clone(),
                 inputs,
+                None,
                 audited_body,
             )
             .await?;
-        Ok(self.answer(admitted).await?.choices.remove(0).vectors)
+        Ok(windows.merge(self.answer(admitted).await?.choices.remove(0).vectors))
     }
 }
 

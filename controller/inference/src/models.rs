@@ -45,8 +45,10 @@ pub struct ResolvedModel {
     pub max_answer_tokens: Option<u32>,
     /// The operator wants the vendor's prompts unchanged (the option `exact_prompt`).
     pub skips_prompt_adaptation: bool,
-    /// The operator wants inputs truncated if they are too long to embed.
+    /// An operator wants inputs truncated if they are too long, for this deployment or for the route to it.
     pub truncates_inputs: bool,
+    /// An operator has said that the token ids which clients send for embeddings are this model's.
+    pub trusts_token_ids: bool,
     pub vocab_size: u32,
     pub tokenizer: Arc<ModelTokenizer>,
     /// Sampling options for requests that do not set them.
@@ -68,6 +70,7 @@ impl ResolvedModel {
             max_answer_tokens: Some(model.settings.max_answer_tokens),
             skips_prompt_adaptation: true,
             truncates_inputs: false,
+            trusts_token_ids: false,
             vocab_size: 0,
             tokenizer: HOSTED_MODEL_BYTE_TOKENIZER.clone(),
             sampling_defaults: *HOSTED_MODEL_BYTE_TOKENIZER.sampling_defaults(),
@@ -185,6 +188,7 @@ impl ModelResolver {
             max_answer_tokens: options.max_answer_tokens,
             skips_prompt_adaptation: options.exact_prompt == Some(true),
             truncates_inputs: options.truncate_inputs == Some(true),
+            trusts_token_ids: options.trust_token_ids == Some(true),
             vocab_size: registered_model.manifest.vocabulary,
             sampling_defaults: sampling::merge_defaults(
                 &deployment.sampling,
@@ -208,13 +212,18 @@ impl ModelResolver {
             return self.resolve(caller, name);
         };
         let ChosenRouteTarget { route, model, .. } = route_choice;
-        let is_local = self.config().deployments.contains_key(model)
-            || self.hosted_models.get(model).is_none();
+        let config = self.config();
+        let is_local =
+            config.deployments.contains_key(model) || self.hosted_models.get(model).is_none();
         let mut resolved = if is_local {
             self.resolve(caller, model.as_str())?
         } else {
             ResolvedModel::from_hosted(self.resolve_hosted(caller, route, model)?)
         };
+        resolved.truncates_inputs |= config
+            .routes
+            .get(route)
+            .is_some_and(|it| it.truncate_inputs);
         resolved.route_choice = Some(route_choice.clone());
         Ok(resolved)
     }

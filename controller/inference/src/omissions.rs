@@ -59,14 +59,6 @@ impl OmittedRequestFields {
         }
     }
 
-    /// Adds that a provider has read only a part of the prompt. It comes last, so it is named even beyond the limit.
-    pub fn add_provider_truncation(&mut self) {
-        self.listed.push(OmittedRequestField {
-            field: "prompt".to_owned(),
-            kind: "truncated_by_provider".to_owned(),
-        });
-    }
-
     /// Each omission as `field=kind`, and `more=N` if not all are named.
     pub fn entries(&self) -> Vec<String> {
         let listed = self

@@ -70,8 +70,6 @@ pub struct CompleteAnswer {
     pub usage: TokenUsage,
     /// The numerics id of the worker that computed it, if the worker has reported one.
     pub numerics: Option<NumericsId>,
-    /// A provider has read only a part of the prompt.
-    pub is_prompt_truncated: bool,
 }
 
 /// One of the answers to a request.

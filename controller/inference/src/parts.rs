@@ -3,8 +3,10 @@
 //! Dialects only note where each part begins. What stands between two texts depends on the model, so
 //! [`join`] adds it later, the same for every dialect.
 
-use izar_common::chat::ChatMessage;
+use izar_common::chat::{ChatMessage, MessageRole};
 use izar_common::image::MessageAttachment;
+
+use crate::input::is_blank;
 
 /// One part of a message.
 #[derive(Debug)]
@@ -40,6 +42,17 @@ pub fn prepend(message: &mut ChatMessage, text: &str) {
         .map(|attachment| &mut attachment.offset);
     for offset in message.part_offsets.iter_mut().chain(attachment_offsets) {
         *offset += text.len();
+    }
+}
+
+/// Puts the name of who speaks before a message, because few chat templates have a place for it. The name of a tool's
+/// result only repeats that of its call.
+pub fn name_speaker(message: &mut ChatMessage, name: Option<&str>) {
+    if let Some(name) = name.filter(|name| !name.is_empty())
+        && message.role != MessageRole::Tool
+        && !is_blank(message)
+    {
+        prepend(message, &format!("{name}: "));
     }
 }
 

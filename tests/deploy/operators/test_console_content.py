@@ -216,6 +216,15 @@ class Content(Single):
         expect(user.say("And without it?")).to_contain_text("cut off at the token limit")
         self.assert_sound(user, "image")
 
+    def test_the_playground_says_when_the_model_did_not_read_old_messages(self):
+        self.serve("echo", "short", "--max-context 256")
+        self.addCleanup(self.izar, "models undeploy short")
+        user = self.user(self.ready)
+        user.visit("chat")
+        user.fill({"Deployment": "short", "Token limit": "5"})
+        expect(user.say("x" * 150)).not_to_contain_text("oldest messages")
+        expect(user.say("y" * 150)).to_contain_text("did not read the oldest messages")
+
     def test_a_formula_is_laid_out_whole_or_stays_its_source(self):
         known = {
             r"\(\frac12 + \sqrt[3]{x_i^2}\)": "mfrac(1 2) + mroot(msubsup(x i 2) 3)",

@@ -5,6 +5,7 @@ use izar_state::access::external_services::{ProjectGuardRule, ProviderAccess};
 use izar_state::audit::{AuditCommand, AuditedApiCall, TruncatedProviderPrompt};
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
+use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::deployments::routes::ModelRoute;
 use izar_state::turns::facts::RequestRoutingFacts;
 use izar_state::turns::usage::{CalendarDay, UnreportedProviderUsage};
@@ -113,4 +114,30 @@ pub fn note_truncation() -> Command {
         reported_tokens: 2_048,
     };
     Command::Audit(AuditCommand::NoteTruncation(Extensible(prompt)))
+}
+
+/// A route that truncates, and a deployment that trusts token ids.
+pub fn of_level_6() -> [Command; 2] {
+    let deployment = fixture::deployment(1).id;
+    let route = ModelRoute {
+        truncate_inputs: true,
+        ..ModelRoute::single_target(deployment.clone())
+    };
+    let options = Extensible(ServingOptions {
+        trust_token_ids: Some(true),
+        ..ServingOptions::default()
+    });
+    [
+        Command::SetRoute {
+            name: name("forgetful"),
+            route: Some(Extensible(route)),
+        },
+        Command::SetOptions {
+            was: Extensible::default(),
+            new: DeploymentOptions {
+                deployment,
+                options,
+            },
+        },
+    ]
 }

@@ -26,10 +26,11 @@ fn compare(options: &ModelOptions, tolerance: f32) {
         let embedding = bundle.embedding.unwrap();
         let shape = embedding.check_weights(&source).unwrap();
         let encode = |case: &Reference| match &case.query {
-            Some(query) => Ok(tokenizer
-                .rerank_query(query, usize::MAX, None)?
-                .pair_with(&case.text, usize::MAX, shape.max_context)?
-                .tokens),
+            Some(query) => tokenizer.rerank_query(query, usize::MAX, None)?.pair_with(
+                &case.text,
+                usize::MAX,
+                shape.max_context,
+            ),
             None => tokenizer.encode_truncated(&case.text, shape.max_context),
         };
         let inputs: Vec<_> = cases.iter().map(|case| encode(case).unwrap()).collect();
@@ -89,11 +90,8 @@ fn a_cut_pair_keeps_its_template_and_its_texts_stay_text() {
         .unwrap();
     for most in (query.min_pair_tokens()..).take(100) {
         let pair = query.pair_with(&document, usize::MAX, most).unwrap();
-        let shown = tokenizer.decode(&pair.tokens);
-        assert!(
-            pair.is_truncated && (most - 20..=most).contains(&pair.tokens.len()),
-            "{most}: {shown}"
-        );
+        let shown = tokenizer.decode(&pair);
+        assert!((most - 20..=most).contains(&pair.len()), "{most}: {shown}");
         assert!(
             shown.contains("Be strict") && shown.ends_with("the query?"),
             "{shown}"

@@ -43,6 +43,11 @@ pub(super) async fn set(
 ) -> Result<Json<RouteView>, Error> {
     let name = parse_route_name(&name)?;
     let request = read_json(body).await?;
+    let config = control.linearizable_config().await?;
+    let did_truncate = config
+        .routes
+        .get(&name)
+        .is_some_and(|old| old.truncate_inputs);
     let targets = request.targets.into_iter();
     let mut route = ModelRoute {
         targets: targets
@@ -50,9 +55,9 @@ pub(super) async fn set(
             .collect(),
         fallbacks: request.fallbacks,
         hosted: request.hosted,
+        truncate_inputs: request.truncate_inputs.unwrap_or(did_truncate),
         ..ModelRoute::default()
     };
-    let config = control.linearizable_config().await?;
     classify_hosted_models(&control, &config, &mut route)
         .map_err(|reason| Error::Invalid(format!("route {name}: {reason}")))?;
     propose_route(&control, Vec::new(), name, route).await
@@ -65,12 +70,7 @@ pub(super) async fn set_weights(
 ) -> Result<Json<RouteView>, Error> {
     let name = parse_route_name(&name)?;
     let request = read_json(body).await?;
-    retry_on_conflict(|| async {
-        let mut route = find_route(&*control.linearizable_config().await?, &name)?;
-        let preconditions = vec![CommandPrecondition::Route(
-            name.clone(),
-            Extensible(route.clone()),
-        )];
+    change(&control, &name, |route| {
         for (id, weight) in &request.weights {
             let target = route.targets.iter_mut().find(|one| one.deployment == *id);
             let missing = || {
@@ -80,7 +80,25 @@ pub(super) async fn set_weights(
             };
             target.ok_or_else(missing)?.weight = *weight;
         }
-        propose_route(&control, preconditions, name.clone(), route).await
+        Ok(())
+    })
+    .await
+}
+
+/// Changes a part of a route, and keeps the rest.
+pub(super) async fn change(
+    control: &ControlApi,
+    name: &DeploymentId,
+    edit: impl Fn(&mut ModelRoute) -> Result<(), Error>,
+) -> Result<Json<RouteView>, Error> {
+    retry_on_conflict(|| async {
+        let mut route = find_route(&*control.linearizable_config().await?, name)?;
+        let preconditions = vec![CommandPrecondition::Route(
+            name.clone(),
+            Extensible(route.clone()),
+        )];
+        edit(&mut route)?;
+        propose_route(control, preconditions, name.clone(), route).await
     })
     .await
 }
@@ -243,6 +261,7 @@ fn describe(
         fallbacks: route.fallbacks,
         hosted: route.hosted,
         also_hosted: route.also_hosted.into_iter().collect(),
+        truncate_inputs: route.truncate_inputs,
         traffic,
     })
 }

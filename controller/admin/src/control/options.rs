@@ -7,6 +7,7 @@ use izar_common::wire::Extensible;
 use izar_state::MAX_DEPLOYMENT_REPLICAS;
 use izar_state::command::Command;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
+use izar_state::deployments::routes::ModelRoute;
 use izar_state::preconditions::CommandPrecondition;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -15,13 +16,13 @@ use super::error::Error;
 use super::proposals::{
     UnreadJsonBody, check_range, parse_deployment_name, read_json, retry_on_conflict,
 };
-use super::{ControlApi, ControlApiState};
+use super::{ControlApi, ControlApiState, model_routes};
 
 /// The longest time before a replica is added or drained. Loads repeat daily.
 const MAX_AUTOSCALE_DELAY_S: u32 = 86_400;
 
 /// Missing fields stay unchanged.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[derive(Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetOptions {
     /// 0 removes the limit.
@@ -29,7 +30,10 @@ pub struct SetOptions {
     pub exact_prompt: Option<bool>,
     /// 0 keeps the model loaded.
     pub idle_after_s: Option<u32>,
+    /// Cut conversations and texts that are too long, instead of refusing them. A route has only this option.
     pub truncate_inputs: Option<bool>,
+    /// The token ids that clients send for embeddings are those of this model's tokenizer.
+    pub trust_token_ids: Option<bool>,
     /// The load may raise the number of replicas up to this; 0 turns that off.
     pub max_replicas: Option<u32>,
     /// How long requests must keep waiting before a replica is added; 0 means the default, 60.
@@ -63,6 +67,7 @@ impl SetOptions {
             exact_prompt: switch(self.exact_prompt, current.exact_prompt),
             idle_after_s: number(self.idle_after_s, current.idle_after_s),
             truncate_inputs: switch(self.truncate_inputs, current.truncate_inputs),
+            trust_token_ids: switch(self.trust_token_ids, current.trust_token_ids),
             max_replicas: number(self.max_replicas, current.max_replicas),
             scale_up_after_s: number(self.scale_up_after_s, current.scale_up_after_s),
             scale_down_after_s: number(self.scale_down_after_s, current.scale_down_after_s),
@@ -70,16 +75,51 @@ impl SetOptions {
     }
 }
 
-/// `PUT /v1/deployments/{name}/options`. The name may be an alias.
+/// `PUT /v1/deployments/{name}/options`. The name may be an alias or a route.
 pub async fn set(
     State(control): ControlApiState,
     Path(name): Path<String>,
     body: UnreadJsonBody<SetOptions>,
 ) -> Result<Json<DeploymentOptions>, Error> {
     let name = parse_deployment_name(&name)?;
-    change(&control, name, read_json(body).await?)
-        .await
-        .map(Json)
+    let request = read_json(body).await?;
+    let changed = if control
+        .linearizable_config()
+        .await?
+        .routes
+        .contains_key(&name)
+    {
+        change_route(&control, name, request).await
+    } else {
+        change(&control, name, request).await
+    };
+    changed.map(Json)
+}
+
+/// Clients see no difference between a route and a deployment, so an error's advice must work for both.
+async fn change_route(
+    control: &ControlApi,
+    name: DeploymentId,
+    mut request: SetOptions,
+) -> Result<DeploymentOptions, Error> {
+    let truncates = request.truncate_inputs.take();
+    let Some(truncates) = truncates.filter(|_| request == SetOptions::default()) else {
+        return Err(Error::Invalid(format!(
+            "{name} is a route, which has only the option truncate_inputs; set others on its deployments"
+        )));
+    };
+    let edit = |route: &mut ModelRoute| {
+        route.truncate_inputs = truncates;
+        Ok(())
+    };
+    let Json(route) = model_routes::change(control, &name, edit).await?;
+    Ok(DeploymentOptions {
+        deployment: name,
+        options: Extensible(ServingOptions {
+            truncate_inputs: route.truncate_inputs.then_some(true),
+            ..ServingOptions::default()
+        }),
+    })
 }
 
 /// Refuses a minimum above the maximum.

@@ -45,6 +45,8 @@ pub struct Body {
     output_format: Option<Format>,
     context_management: Option<ContextManagement>,
     metadata: Option<Metadata>,
+    /// As in OpenAI's Responses API.
+    truncation: Option<String>,
     // These are only read to refuse them.
     #[schemars(skip)]
     mcp_servers: Option<Vec<IgnoredAny>>,
@@ -142,6 +144,7 @@ impl Body {
             top_k: self.top_k,
             stop_strings,
             stream: self.stream.unwrap_or(false),
+            overflow: input::PromptOverflowPolicy::parse(self.truncation.as_deref())?,
             schema_field: "input_schema",
             ..GenerationOptions::default()
         };

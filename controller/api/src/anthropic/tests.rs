@@ -252,7 +252,6 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
             choices: vec![choice],
             usage: USAGE,
             numerics: None,
-            is_prompt_truncated: false,
         };
         let whole = AnthropicDialect.write_answer(&head(), &answer);
         serde_json::from_slice::<Value>(&whole).unwrap()

@@ -15,7 +15,7 @@ const OLLAMA_FIELD_DOCS: &[FieldDoc] = &[
     field_doc("stream", "False: send the answer as one object, instead of a line for each piece."),
     field_doc("format", "`json`, or a JSON schema that the answer matches."),
     field_doc("think", "Whether the model thinks, or how much."),
-    field_doc("truncate", "False: refuse a conversation that is too long, instead of leaving out its oldest messages."),
+    field_doc("truncate", "True: leave out the oldest messages of a conversation that is too long, instead of refusing it."),
 ];
 
 /// Describes every route of this API.

@@ -84,9 +84,14 @@ fn embedding_request(
         query_count: 0,
         field_of: input_paths(field, texts.len()),
         texts,
-        // Ollama cuts long texts unless it is told not to.
-        truncation: (fields.truncate != Some(false))
-            .then_some(EmbeddingInputTruncation::MaxContextReported),
+        trusts_token_ids: false,
+        truncation: fields.truncate.map(|truncates| {
+            if truncates {
+                EmbeddingInputTruncation::MaxContextReported
+            } else {
+                EmbeddingInputTruncation::Never
+            }
+        }),
         pools: Default::default(),
         prefix: Default::default(),
         dimensions: read_dimensions(fields.dimensions)?,

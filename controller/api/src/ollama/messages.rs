@@ -3,6 +3,7 @@
 use izar_common::chat::{ChatMessage, MessageRole, ToolCall};
 use izar_inference::attachments::{AttachmentKind, AttachmentKindsAndErrors};
 use izar_inference::error::Error;
+use izar_inference::parts;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -12,6 +13,7 @@ use crate::images;
 #[derive(Debug, Deserialize, JsonSchema)]
 pub struct MessageIn {
     role: Option<String>,
+    name: Option<String>,
     content: Option<String>,
     thinking: Option<String>,
     images: Option<Vec<String>>,
@@ -72,6 +74,7 @@ pub fn read_conversation(
                 .position(|(_, name)| Some(name) == message_in.tool_name.as_ref());
             message.call_id = Some(open_calls.remove(by_id.or(by_name).unwrap_or(0)).0);
         }
+        parts::name_speaker(&mut message, message_in.name.as_deref());
         messages.push(message);
     }
     Ok(messages)

@@ -166,11 +166,7 @@ impl Body {
     fn read_options(&mut self) -> Result<GenerationOptions, Error> {
         let mut options = GenerationOptions {
             stream: self.stream.unwrap_or(true),
-            // Ollama's applications send ever longer histories, and rely on this.
-            overflow: match self.truncate {
-                Some(false) => PromptOverflowPolicy::Refuse,
-                _ => PromptOverflowPolicy::TrimAll,
-            },
+            overflow: PromptOverflowPolicy::from_switch(self.truncate),
             grammar: self.read_format()?,
             format_field: Some("format"),
             logprobs: self.read_logprobs()?,

@@ -40,7 +40,9 @@ fn a_result_finds_its_call_by_id_or_name_or_else_by_order() {
             .map(|result| result.call_id.as_ref()))
     );
     assert_eq!(request.model, "deepseek-r1-7b");
-    assert!(request.options.stream && request.options.overflow == PromptOverflowPolicy::TrimAll);
+    assert!(
+        request.options.stream && request.options.overflow == PromptOverflowPolicy::Unspecified
+    );
 }
 
 #[test]

@@ -129,6 +129,8 @@ impl ApiDialect for OpenAiChatDialect {
 #[derive(Debug, FromJson, JsonSchema)]
 struct MessageIn {
     role: Option<String>,
+    /// Who speaks, if several have the same role.
+    name: Option<String>,
     content: Option<TextOrParts<ContentPartIn>>,
     /// From DeepSeek's API: the answer continues this message, which is the last one.
     prefix: Option<bool>,
@@ -231,12 +233,14 @@ fn read_message(
     };
     call_ids.extend(calls.iter().map(|call| call.id.clone()));
     let reasoning = message.reasoning_content.or(message.reasoning);
-    Ok(ChatMessage {
+    let mut chat_message = ChatMessage {
         reasoning: reasoning.filter(|text| role == MessageRole::Assistant && !text.is_empty()),
         calls,
         call_id,
         ..chat_message
-    })
+    };
+    parts::name_speaker(&mut chat_message, message.name.as_deref());
+    Ok(chat_message)
 }
 
 fn required_field_error(field: String) -> Error {
@@ -564,7 +568,7 @@ mod tests {
         assert_eq!(
             read,
             [
-                (MessageRole::System, "be brief"),
+                (MessageRole::System, "x: be brief"),
                 (MessageRole::Assistant, ""),
                 (MessageRole::User, "ab")
             ]
@@ -602,7 +606,6 @@ mod tests {
                 choices: vec![choice_of("hi"), choice_of("ho")],
                 usage,
                 numerics: None,
-                is_prompt_truncated: false,
             },
         ))
         .unwrap();

@@ -348,7 +348,6 @@ mod tests {
                 }],
                 usage,
                 numerics: Some(NumericsId(0xa1)),
-                is_prompt_truncated: false,
             },
         );
         let json: serde_json::Value = serde_json::from_slice(&whole).unwrap();

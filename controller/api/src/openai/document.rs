@@ -13,7 +13,8 @@ use super::{
     score, tokens,
 };
 use crate::openapi::{
-    FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, RouteDoc, RouteErrorSet, field_doc,
+    FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, RouteDoc, RouteErrorSet,
+    TRUNCATION_FIELD_DOC, field_doc,
 };
 
 mod objects;
@@ -103,6 +104,7 @@ const COMMON_FIELD_DOCS: &[FieldDoc] = &[
         "allowed_token_ids",
         "The only tokens that the answer may contain.",
     ),
+    TRUNCATION_FIELD_DOC,
     field_doc(
         "truncate_prompt_tokens",
         "Keeps only this many tokens at the end of the prompt; -1 means as many as fit.",
@@ -293,11 +295,7 @@ const RESPONSES_API_FIELD_DOCS: &[FieldDoc] = &[
         "conversation",
         "The id of the conversation that this response continues.",
     ),
-    field_doc(
-        "truncation",
-        "`auto` leaves out the oldest messages until the rest fits; `disabled` refuses instead.",
-    )
-    .constrained(&[OpenApiFieldConstraint::OneOf(&["auto", "disabled"])]),
+    TRUNCATION_FIELD_DOC,
     field_doc("input", "A text, or the items of the conversation so far.")
         .constrained(&[OpenApiFieldConstraint::ItemCount(1, NO_UPPER_LIMIT)])
         .required(),

@@ -1,8 +1,7 @@
 //! `POST /v1/embeddings`: texts go in, a vector for each comes out.
 //!
-//! Token ids are those of the model's own tokenizer. LangChain sends ids of OpenAI's tokenizer
-//! instead of text unless it is told not to. Only ids beyond the vocabulary give that away, so the
-//! documentation says how to turn it off.
+//! LangChain sends ids of OpenAI's tokenizer instead of text unless it is told not to. So admission takes token ids only
+//! if the client or an operator says that they are the model's own.
 
 use axum::body::Body;
 use axum::http::Response;
@@ -39,6 +38,7 @@ struct Fields {
     prompt_name: Option<String>,
     input_type: Option<String>,
     truncate_prompt_tokens: Option<JsonInteger>,
+    trust_token_ids: Option<bool>,
     user: Option<EndUserFieldValue>,
     add_special_tokens: Option<bool>,
     normalize: Option<bool>,
@@ -90,6 +90,7 @@ pub fn parse_request(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
         query_count: 0,
         field_of: input_paths("input", texts.len()),
         texts,
+        trusts_token_ids: fields.trust_token_ids == Some(true),
         truncation: read_truncation(fields.truncate_prompt_tokens)?,
         dimensions: read_dimensions(fields.dimensions)?,
     };
@@ -164,6 +165,10 @@ const EMBEDDING_FIELD_DOCS: &[FieldDoc] = &[
         OpenApiFieldConstraint::ItemCount(1, MAX_EMBEDDING_INPUTS),
     ])
     .required(),
+    field_doc(
+        "trust_token_ids",
+        "True: the token ids in `input` are those of this model's tokenizer.",
+    ),
     field_doc("encoding_format", "How vectors are written.")
         .constrained(&[OpenApiFieldConstraint::OneOf(&["float", "base64"])]),
     field_doc(

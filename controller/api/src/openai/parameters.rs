@@ -14,7 +14,8 @@ use izar_common::chat::{MAX_TOP_LOGPROBS, TokenId, ToolChoice};
 use izar_gateway::body;
 use izar_inference::error::Error;
 use izar_inference::input::{
-    self, ChatTemplateVariable, GenerationOptions, PromptTruncationOptions, check_range,
+    self, ChatTemplateVariable, GenerationOptions, PromptOverflowPolicy, PromptTruncationOptions,
+    check_range,
 };
 use izar_inference::omissions::OmittedRequestFields;
 use schemars::JsonSchema;
@@ -69,6 +70,8 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     echo: Option<bool>,
     truncate_prompt_tokens: Option<JsonInteger>,
     truncation_side: Option<String>,
+    /// As in the Responses API.
+    truncation: Option<String>,
     min_p: Option<f64>,
     repetition_penalty: Option<f64>,
     /// The name of `repetition_penalty` in llama.cpp, and how many of the last tokens it applies to.
@@ -261,6 +264,11 @@ impl<M, P> Parameters<M, P> {
                 self.top_logprobs,
             )?,
             truncation: parse_truncation(self.truncate_prompt_tokens, self.truncation_side)?,
+            overflow: match (self.truncation.as_deref(), self.truncate_prompt_tokens) {
+                // The client has chosen how to cut, so an operator's setting does not apply.
+                (None, Some(_)) => PromptOverflowPolicy::Refuse,
+                (truncation, _) => PromptOverflowPolicy::parse(truncation)?,
+            },
             pixel_limits: self
                 .mm_processor_kwargs
                 .unwrap_or_default()

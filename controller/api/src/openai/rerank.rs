@@ -2,7 +2,8 @@
 //! and vLLM share.
 //!
 //! A cross-encoder reads the query together with each document; the score is the sigmoid of its
-//! logit. With a model for embeddings, it is the cosine between the vectors of both.
+//! logit. With a model for embeddings, it is the cosine between the vectors of both. A long document gets the
+//! score of its best window.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -14,6 +15,7 @@ use izar_gateway::request::vectors::ParsedEmbedOrRerankBody;
 use izar_inference::admit::embedding_inputs::{
     EmbedOrRerankRequest, EmbeddingPrefix, RerankTokenLimits,
 };
+use izar_inference::admit::windows::cosine_similarity;
 use izar_inference::error::Error;
 use izar_inference::input::Prompt;
 use izar_inference::models::ModelTask;
@@ -138,6 +140,7 @@ pub fn parse(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
         task: ModelTask::Rankings,
         texts: texts.map(|text| Prompt::Text(text.to_owned())).collect(),
         query_count: 1,
+        trusts_token_ids: false,
         field_of: Box::new(input_field_name),
         truncation: read_truncation(fields.truncate_prompt_tokens)?,
         dimensions: None,
@@ -218,7 +221,8 @@ fn input_field_name(index: usize) -> String {
 
 /// Refuses what would change the ranking in a way that Izar does not support.
 fn check_supported(fields: &RerankRequestFields) -> Result<(), Error> {
-    let chunks_hint = "to cut long documents, send `max_tokens_per_doc`";
+    let chunks_hint =
+        "long documents are always read in windows; to cut them, send `max_tokens_per_doc`";
     let raw_scores_hint = "scores are never raw logits";
     let is_only_text = |fields: &Vec<String>| fields.iter().all(|field| field == "text");
     let checks = [
@@ -338,20 +342,6 @@ fn sigmoid(logit: f32) -> f64 {
     1.0 / (1.0 + f64::from(-logit).exp())
 }
 
-/// The cosine of the angle between two vectors, -1 to 1; 0 if one of them has no length.
-fn cosine_similarity(a: &[f32], b: &[f32]) -> f64 {
-    let dot = |a: &[f32], b: &[f32]| -> f64 {
-        let pairs = a.iter().zip(b);
-        pairs.map(|(a, b)| f64::from(*a) * f64::from(*b)).sum()
-    };
-    let norm_product = (dot(a, a) * dot(b, b)).sqrt();
-    if norm_product > 0.0 {
-        (dot(a, b) / norm_product).clamp(-1.0, 1.0)
-    } else {
-        0.0
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
@@ -419,11 +409,5 @@ mod tests {
             assert_eq!(error.field(), Some(field), "{error}");
             assert!(error.to_string().contains(words), "{error}");
         }
-    }
-
-    #[test]
-    fn a_vector_without_length_is_like_nothing() {
-        assert_eq!(cosine_similarity(&[0.0, 0.0], &[1.0, 0.0]), 0.0);
-        assert_eq!(cosine_similarity(&[1.0, 0.0], &[-2.0, 0.0]), -1.0);
     }
 }

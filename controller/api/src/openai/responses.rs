@@ -15,7 +15,6 @@ mod tools;
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use izar_common::id::TurnId;
-use izar_gateway::body;
 use izar_gateway::dialect::ApiDialect;
 use izar_inference::error::Error;
 use izar_inference::input::InferenceRequest;
@@ -52,8 +51,7 @@ impl ApiDialect for ResponsesDialect {
     }
 
     fn parse_request(&self, body: &[u8]) -> Result<InferenceRequest, Error> {
-        let body: request::Body = body::parse_json(body)?;
-        body.into_request()
+        request::Body::parse(body)?.into_request()
     }
 
     fn write_answer(&self, metadata: &AnswerMetadata, answer: &CompleteAnswer) -> Vec<u8> {

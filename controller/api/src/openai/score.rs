@@ -77,6 +77,7 @@ pub fn parse(json: &[u8]) -> Result<ParsedEmbedOrRerankBody, Error> {
             .map(Prompt::Text)
             .collect(),
         query_count,
+        trusts_token_ids: false,
         field_of: Box::new(move |at| {
             at.checked_sub(query_count)
                 .map_or_else(|| query_field_name(at), &document_field_name)

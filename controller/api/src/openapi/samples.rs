@@ -115,7 +115,6 @@ pub fn json_responses(dialect: &dyn ApiDialect) -> Vec<Value> {
             choices: vec![choice],
             usage: SAMPLE_TOKEN_USAGE,
             numerics: None,
-            is_prompt_truncated: false,
         };
         let json = dialect.write_answer(metadata, &answer);
         serde_json::from_slice(&json).expect("answers are JSON")

@@ -17,8 +17,8 @@ use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
 use izar_inference::generation::StreamEventContent;
 use izar_inference::input::{
-    ConversationTarget, GenerationOptions, InferenceRequest, Prompt, check_range,
-    check_stop_strings,
+    ConversationTarget, GenerationOptions, InferenceRequest, Prompt, PromptOverflowPolicy,
+    check_range, check_stop_strings,
 };
 use izar_inference::items::FILE_ID_PREFIX;
 use izar_inference::output::{AnswerMetadata, ChoiceEnding, CompleteAnswer, StreamEventWriter};
@@ -51,6 +51,7 @@ pub struct Fields {
     stream: Option<bool>,
     context_id: Option<String>,
     store: Option<bool>,
+    truncation: Option<String>,
     user: Option<EndUserFieldValue>,
 }
 
@@ -126,6 +127,7 @@ impl ApiDialect for SignedChatDialect {
             seed: fields.seed,
             user: fields.user.and_then(EndUserFieldValue::name_hash),
             stop_strings,
+            overflow: PromptOverflowPolicy::parse(fields.truncation.as_deref())?,
             attachments,
             stream: fields.stream.unwrap_or(false),
             store: parse_storage(fields.context_id, fields.store)?,

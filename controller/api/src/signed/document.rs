@@ -11,7 +11,8 @@ use super::{
     error_response,
 };
 use crate::openapi::{
-    FieldDoc, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet, field_doc,
+    FieldDoc, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet,
+    TRUNCATION_FIELD_DOC, field_doc,
 };
 
 const MODEL_ID_FIELD_DOC: FieldDoc = field_doc(
@@ -52,6 +53,7 @@ const CHAT_FIELD_DOCS: &[FieldDoc] = &[
         "Continues this conversation instead of starting one.",
     ),
     field_doc("store", "If false, the conversation is not stored."),
+    TRUNCATION_FIELD_DOC,
 ];
 
 const EMBEDDINGS_FIELD_DOCS: &[FieldDoc] = &[

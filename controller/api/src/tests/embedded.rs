@@ -61,7 +61,7 @@ async fn inputs_that_the_model_cannot_read_are_refused_by_name() {
     for (body, param, words) in [
         (json!({"input": ["a", long]}), "input[1]", "1000 tokens"),
         (
-            json!({"input": [[5], [512]]}),
+            json!({"input": [[5], [512]], "trust_token_ids": true}),
             "input[1]",
             "check_embedding_ctx_length=False",
         ),

@@ -210,7 +210,6 @@ async fn joined_response(
         choices: Vec::new(),
         usage: TokenUsage::default(),
         numerics: None,
-        is_prompt_truncated: false,
     };
     while let Some(answer) = answers.next().await {
         let CompleteAnswer {

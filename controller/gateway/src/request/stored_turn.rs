@@ -108,7 +108,6 @@ pub async fn fetch(
                     choices,
                     usage,
                     numerics: None,
-                    is_prompt_truncated: false,
                 },
             )))
         }

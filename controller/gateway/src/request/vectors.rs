@@ -146,14 +146,19 @@ async fn respond_with_model(
     let audited_body = gateway.inference.audited_body(&caller, body);
     let admitted = gateway
         .inference
-        .admit_embeddings(ctx, caller, inputs, audited_body)
+        .admit_embeddings(
+            ctx,
+            caller,
+            inputs,
+            attempt.route_choice.as_ref(),
+            audited_body,
+        )
         .await;
-    let mut admitted = admitted.inspect_err(|error| {
+    let (mut admitted, windows) = admitted.inspect_err(|error| {
         gateway
             .turns
             .record_refusal(&ctx, &key_id, &model_name, error)
     })?;
-    admitted.model.route_choice = attempt.route_choice;
     if let Some(earlier_turn) = earlier_turn {
         admitted.mark_repeated(earlier_turn)?;
     }
@@ -180,8 +185,9 @@ async fn respond_with_model(
     };
     let omissions = admitted.delivery.omissions.clone();
     let mut answer = gateway.inference.answer(admitted).await?;
-    let mut vectors = std::mem::take(&mut answer.choices[0].vectors);
+    let vectors = std::mem::take(&mut answer.choices[0].vectors);
     let response_body = offload_if_large(size_of::<f32>() * element_count, || {
+        let mut vectors = windows.merge(vectors);
         if let Some(dimensions) = dimensions {
             vectors
                 .iter_mut()

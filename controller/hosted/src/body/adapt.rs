@@ -92,8 +92,8 @@ pub fn relax_strict_tools(
 }
 
 /// Turns thinking on or off. Call it after all other fields are set: if the client has left thinking open, thinking is
-/// turned off in favor of the fields that the client did set. The error is a field that cannot go with the thinking
-/// that the client wants.
+/// turned off in favor of the fields that the client did set, or if it would need a stream. The error is a field that
+/// cannot go with the thinking that the client wants.
 pub fn set_thinking(
     body: &mut Value,
     requested: &ThinkingOptions,
@@ -109,10 +109,11 @@ pub fn set_thinking(
         .copied()
         .filter(is_set)
         .collect();
+    let lacks_stream = rules.thinking_needs_stream && body["stream"] == false;
     let is_on = match (requested.is_on, refused) {
         (Some(true), Some(field)) => return Err(field),
         (Some(is_on), _) => is_on,
-        (None, None) if ignored.is_empty() => return Ok(()),
+        (None, None) if ignored.is_empty() && !lacks_stream => return Ok(()),
         (None, _) => {
             adaptations.push(("thinking", "disabled"));
             false

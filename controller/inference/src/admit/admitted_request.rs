@@ -17,6 +17,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::NewOrExistingTurn;
 use super::hosted::PreparedProviderRequest;
 use super::identity::check_repeatable;
+use super::quota_limit::QuotaLimit;
+use crate::answer::quota_wait::QuotaWait;
 use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::cacheable::CacheableRequest;
@@ -76,6 +78,8 @@ pub struct RequestResources {
     pub(crate) controller_permit: Option<OwnedSemaphorePermit>,
     /// Identifies the request if a worker crashes. Set when it first needs a worker.
     pub(crate) crash_watch: OnceLock<RequestCrashAttribution>,
+    /// Its place among the requests that wait for reserved tokens.
+    pub(crate) quota_wait: QuotaWait,
     /// Memory for its tokens and everything that belongs to them.
     pub memory: MemoryReservation,
 }
@@ -98,12 +102,16 @@ pub struct AnswerDeliveryOptions {
     pub(crate) hides_reasoning: bool,
     /// The answer may have only one tool call.
     pub(crate) single_tool_call: bool,
+    /// The client has given the answer's text a form, such as JSON, so a program will read it.
+    pub(crate) is_structured: bool,
     /// Set if its project has a word list.
     pub(crate) word_list_check: Option<WordListWithPromptFindings>,
     /// Set if its project has a guard.
     pub(crate) guard_check: Option<Box<RequestGuardChecker>>,
     /// Set if it uses the answer cache.
     pub cacheable: Option<CacheableRequest>,
+    /// Set if a quota may shorten the answer.
+    pub quota_limit: Option<QuotaLimit>,
     /// What was left out of the request.
     pub omissions: OmittedRequestFields,
 }
@@ -160,9 +168,11 @@ impl AdmittedRequest {
                 answer_parser: None,
                 hides_reasoning: false,
                 single_tool_call: false,
+                is_structured: false,
                 word_list_check: None,
                 guard_check: None,
                 cacheable: None,
+                quota_limit: None,
                 omissions: OmittedRequestFields::default(),
             },
             record: TurnRecordInputs {
@@ -289,6 +299,7 @@ impl RequestResources {
             queue_wait: None,
             controller_permit: None,
             crash_watch: OnceLock::new(),
+            quota_wait: QuotaWait::default(),
             memory,
         }
     }

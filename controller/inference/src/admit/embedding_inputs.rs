@@ -3,23 +3,31 @@
 //! All inputs of a request are one turn, so it waits, counts and is recorded once. Their tokens
 //! follow each other in the prompt.
 
-use izar_common::chat::{self, JobTask, TokenId};
-use izar_text::{EmbeddingPrompts, RerankQuery};
+mod tokens;
+
+use izar_common::chat::{self, JobTask};
+use izar_text::EmbeddingPrompts;
 
 use super::AdmittedRequest;
 use super::tokenize::{MAX_INLINE_TOKENIZE_BYTES, prompt_bytes};
+use super::windows::InputWindows;
 use crate::audit_content::AuditedRequestBody;
 use crate::auth::ApiCaller;
 use crate::error::Error;
 use crate::gate::GatedTextPurpose;
 use crate::input::Prompt;
 use crate::models::{self, ModelTask, ResolvedModel};
-use crate::omissions::OmittedRequestFields;
 use crate::request_context::RequestContext;
+use crate::routes::ChosenRouteTarget;
 use crate::{InferenceService, memory};
+use tokens::{TokenizedInputs, tokenize_inputs};
 
 /// The most tokens of all inputs together, the limit of OpenAI's API. A CPU needs about a minute for them.
 pub const MAX_EMBEDDING_REQUEST_TOKENS: usize = 300_000;
+
+/// What to do about token ids that may be another tokenizer's.
+const SEND_TEXT_ADVICE: &str =
+    "send text instead (in LangChain, set `check_embedding_ctx_length=False`)";
 
 /// The texts that a client wants embedded or reranked.
 pub struct EmbedOrRerankRequest {
@@ -32,7 +40,9 @@ pub struct EmbedOrRerankRequest {
     pub texts: Vec<Prompt>,
     /// Returns the field that holds an input, for errors.
     pub field_of: Box<dyn Fn(usize) -> String + Send + Sync>,
-    /// If set, longer inputs are truncated instead of refused. Those of rankings always are.
+    /// The client has said that its token ids are those of this model's tokenizer.
+    pub trusts_token_ids: bool,
+    /// `None`: the operator decides. Unless it cuts them, the documents of a ranking are read in windows.
     pub truncation: Option<EmbeddingInputTruncation>,
     pub pools: RerankTokenLimits,
     pub prefix: EmbeddingPrefix,
@@ -67,9 +77,13 @@ pub struct RerankTokenLimits {
 pub enum EmbeddingInputTruncation {
     /// As many as the model can read.
     MaxContext,
-    /// The same, but each truncation is reported as an omission, because the client may not expect it.
+    /// The same, but each truncation is reported as an omission, and documents are still read in windows.
     MaxContextReported,
     Tokens(u32),
+    /// All, or the request fails.
+    Never,
+    /// All: its vector is the mean of those of its windows.
+    Windows,
 }
 
 impl EmbeddingInputTruncation {
@@ -95,9 +109,11 @@ impl InferenceService {
         ctx: RequestContext,
         caller: ApiCaller,
         inputs: EmbedOrRerankRequest,
+        route_choice: Option<&ChosenRouteTarget>,
         audited_body: AuditedRequestBody,
-    ) -> Result<Box<AdmittedRequest>, Error> {
-        self.admit_embeddings_for(GatedTextPurpose::Vectors, ctx, caller, inputs, audited_body)
+    ) -> Result<(Box<AdmittedRequest>, InputWindows), Error> {
+        let purpose = GatedTextPurpose::Vectors;
+        self.admit_embeddings_for(purpose, ctx, caller, inputs, route_choice, audited_body)
             .await
     }
 
@@ -108,11 +124,14 @@ impl InferenceService {
         ctx: RequestContext,
         caller: ApiCaller,
         mut inputs: EmbedOrRerankRequest,
+        route_choice: Option<&ChosenRouteTarget>,
         audited_body: AuditedRequestBody,
-    ) -> Result<Box<AdmittedRequest>, Error> {
+    ) -> Result<(Box<AdmittedRequest>, InputWindows), Error> {
         let key_id = &caller.key.id;
         let config = self.models.config();
-        let model = self.models.resolve(&caller, &inputs.model_name)?;
+        let model = self
+            .models
+            .resolve_routed(&caller, &inputs.model_name, route_choice)?;
         let is_suited = inputs.task == ModelTask::Rankings || !model.tokenizer.is_cross_encoder();
         let Some(dimensions) = model.tokenizer.embedding_dimensions().filter(|_| is_suited) else {
             return Err(models::unsuitable_model_error(
@@ -124,6 +143,7 @@ impl InferenceService {
         };
         check_dimensions(inputs.dimensions, dimensions)?;
         check_truncation(inputs.truncation, model.context_len)?;
+        check_token_ids(&inputs, &model)?;
         if model.truncates_inputs {
             inputs
                 .truncation
@@ -140,9 +160,10 @@ impl InferenceService {
         let TokenizedInputs {
             tokens: prompt,
             lengths,
+            windows,
             omissions,
         } = if bytes <= MAX_INLINE_TOKENIZE_BYTES {
-            tokenize_inputs(&model, inputs)?
+            tokenize_inputs(&model, &inputs)?
         } else {
             let encoding_memory = (
                 memory.new_for_same_key(),
@@ -152,7 +173,7 @@ impl InferenceService {
             let encoded = self
                 .budget
                 .run_blocking(key_id, Some(encoding_memory), move || {
-                    tokenize_inputs(&model, inputs)
+                    tokenize_inputs(&model, &inputs)
                 })
                 .await?;
             encoded.unwrap_or_else(|| {
@@ -181,7 +202,24 @@ impl InferenceService {
         admitted.delivery.guard_check = gate_result.guard_check;
         admitted.job_spec.prompt = prompt;
         admitted.delivery.omissions = omissions;
-        Ok(admitted)
+        Ok((admitted, windows))
+    }
+}
+
+/// Refuses token ids that nobody has vouched for. Those of another tokenizer would give the vector of another text.
+fn check_token_ids(inputs: &EmbedOrRerankRequest, model: &ResolvedModel) -> Result<(), Error> {
+    let has_ids = |input: &Prompt| matches!(input, Prompt::Tokens(_));
+    match inputs.texts.iter().position(has_ids) {
+        Some(index) if !inputs.trusts_token_ids && !model.trusts_token_ids => {
+            let field = (inputs.field_of)(index);
+            let message = format!(
+                "`{field}` has token ids, which stand for other words if another tokenizer made them; \
+                 {SEND_TEXT_ADVICE}, or, if they are this model's, send `trust_token_ids`: true or ask an operator to \
+                 set --trust-token-ids"
+            );
+            Err(Error::invalid(field, message))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -264,200 +302,6 @@ fn bytes_to_encode(model: &ResolvedModel, inputs: &EmbedOrRerankRequest) -> Resu
     Ok(inputs.texts.iter().map(prompt_bytes).sum::<usize>() + instruction + repeated)
 }
 
-/// Prepares a query that a cross-encoder reads with documents, in pairs of at most `max_pair_tokens`.
-fn prepare_rerank_query<'a>(
-    model: &'a ResolvedModel,
-    inputs: &'a EmbedOrRerankRequest,
-    (index, text): (usize, &'a str),
-    max_pair_tokens: usize,
-) -> Result<RerankQuery<'a>, Error> {
-    let query = model.tokenizer.rerank_query(
-        text,
-        inputs.pools.query.unwrap_or(usize::MAX),
-        inputs.instruction(),
-    );
-    let query = query.map_err(|error| tokenizer_error(model, (inputs.field_of)(index), error))?;
-    let min_tokens = query.min_pair_tokens();
-    if min_tokens > model.context_len as usize {
-        let field = inputs
-            .instruction()
-            .map_or_else(|| (inputs.field_of)(index), |_| "instruction".to_owned());
-        return Err(too_long(field, model.context_len));
-    }
-    if min_tokens > max_pair_tokens {
-        let message =
-            format!("`truncate_prompt_tokens` must be at least {min_tokens} for this model");
-        return Err(Error::invalid("truncate_prompt_tokens", message));
-    }
-    Ok(query)
-}
-
-/// The inputs of a request as tokens.
-struct TokenizedInputs {
-    /// The tokens of all inputs, one input after another.
-    tokens: Vec<TokenId>,
-    /// How many tokens each input has.
-    lengths: Vec<u32>,
-    /// The truncations that the client did not ask for, and an instruction that the model cannot use.
-    omissions: OmittedRequestFields,
-}
-
-fn tokenize_inputs(
-    model: &ResolvedModel,
-    inputs: EmbedOrRerankRequest,
-) -> Result<TokenizedInputs, Error> {
-    let max_context = model.context_len as usize;
-    let truncate_at = match inputs.truncation {
-        Some(EmbeddingInputTruncation::MaxContext) => Some(max_context),
-        Some(EmbeddingInputTruncation::Tokens(max_tokens)) => Some(max_tokens as usize),
-        Some(EmbeddingInputTruncation::MaxContextReported) | None => None,
-    };
-    let mut all_tokens = Vec::new();
-    let mut lengths = Vec::with_capacity(inputs.texts.len());
-    let mut omissions = OmittedRequestFields::default();
-    if inputs.instruction().is_some_and(|text| !text.is_empty())
-        && !model.tokenizer.accepts_instruction()
-    {
-        omissions.add("instruction", "unsupported");
-    }
-    let max_input_tokens = truncate_at.unwrap_or(max_context);
-    let mut queries = Vec::new();
-    for (index, input) in inputs.texts[..inputs.query_count].iter().enumerate() {
-        if let Prompt::Text(text) = input
-            && model.tokenizer.is_cross_encoder()
-        {
-            queries.push(prepare_rerank_query(
-                model,
-                &inputs,
-                (index, text),
-                max_input_tokens,
-            )?);
-        }
-    }
-
-    for (index, input) in inputs.texts.iter().enumerate().skip(queries.len()) {
-        let query = queries.get(index - queries.len()).or(queries.first());
-        let field = || (inputs.field_of)(index);
-        let rerank_limit = if index < inputs.query_count {
-            inputs.pools.query
-        } else {
-            inputs.pools.document
-        };
-        let prefix = inputs.prefix_for(model.tokenizer.embedding_prompts(), index)?;
-        let tokenize_alone =
-            |truncate_at| tokenize_input(model, prefix, input, truncate_at, &field);
-        let (tokens, is_truncated) = match (query, input) {
-            (Some(query), Prompt::Text(document)) => {
-                let pair = query.pair_with(
-                    document,
-                    rerank_limit.unwrap_or(usize::MAX),
-                    max_input_tokens,
-                );
-                let pair = pair.map_err(|error| tokenizer_error(model, field(), error))?;
-                (pair.tokens, pair.is_truncated)
-            }
-            _ if inputs.task != ModelTask::Rankings
-                && inputs.truncation != Some(EmbeddingInputTruncation::MaxContextReported) =>
-            {
-                (tokenize_alone(truncate_at)?, false)
-            }
-            _ => {
-                let prefix_tokens = || {
-                    model
-                        .tokenizer
-                        .encode(prefix)
-                        .map_or(0, |tokens| tokens.len())
-                };
-                match tokenize_alone(Some(rerank_limit.map_or(usize::MAX, |rerank_limit| {
-                    rerank_limit.saturating_add(prefix_tokens())
-                })))? {
-                    tokens if tokens.len() <= max_input_tokens => (tokens, false),
-                    _ => (tokenize_alone(Some(max_input_tokens))?, true),
-                }
-            }
-        };
-        if is_truncated && truncate_at.is_none() {
-            omissions.add(&field(), "truncated");
-        }
-        if tokens.len() > max_context {
-            return Err(too_long(field(), model.context_len));
-        }
-        if tokens.is_empty() {
-            let message = format!("`{}` has no text that the model can read", field());
-            return Err(Error::invalid(field(), message));
-        }
-        lengths.push(tokens.len() as u32);
-        all_tokens.extend(tokens);
-        if all_tokens.len() > MAX_EMBEDDING_REQUEST_TOKENS {
-            let message = format!(
-                "the inputs up to `{}` have {} tokens together; at most {MAX_EMBEDDING_REQUEST_TOKENS} are allowed \
-                 in a request",
-                field(),
-                all_tokens.len()
-            );
-            return Err(Error::invalid(field(), message));
-        }
-    }
-    Ok(TokenizedInputs {
-        tokens: all_tokens,
-        lengths,
-        omissions,
-    })
-}
-
-fn tokenize_input(
-    model: &ResolvedModel,
-    prefix: &str,
-    input: &Prompt,
-    truncate_at: Option<usize>,
-    field: &dyn Fn() -> String,
-) -> Result<Vec<TokenId>, Error> {
-    let tokens = match (input, truncate_at) {
-        (Prompt::Text(text), None) => model
-            .tokenizer
-            .encode_with_limit(&[prefix, text].concat(), model.context_len as usize),
-        (Prompt::Text(text), Some(max_tokens)) => model
-            .tokenizer
-            .encode_truncated(&[prefix, text].concat(), max_tokens),
-        (Prompt::Tokens(tokens), truncate_at) => {
-            let mut tokens = tokens.clone();
-            tokens.truncate(truncate_at.unwrap_or(usize::MAX));
-            check_in_vocabulary(&tokens, model.vocab_size, field)?;
-            Ok(tokens)
-        }
-        (Prompt::Chat(chat), _) => model.tokenizer.encode_chat(chat),
-    };
-    tokens.map_err(|error| tokenizer_error(model, field(), error))
-}
-
-fn tokenizer_error(model: &ResolvedModel, field: String, error: izar_text::Error) -> Error {
-    match error {
-        izar_text::Error::TooLong { .. } => too_long(field, model.context_len),
-        error => Error::invalid(field.clone(), format!("`{field}`: {error}")),
-    }
-}
-
-fn too_long(field: String, max_context: u32) -> Error {
-    Error::InputTooLong { field, max_context }
-}
-
-/// Refuses tokens of another model's tokenizer, if they can be told apart.
-fn check_in_vocabulary(
-    tokens: &[TokenId],
-    vocab_size: u32,
-    field: &dyn Fn() -> String,
-) -> Result<(), Error> {
-    let Some(token) = tokens.iter().find(|token| **token >= vocab_size) else {
-        return Ok(());
-    };
-    let field = field();
-    let message = format!(
-        "`{field}` has token {token}, but this model's vocabulary ends at {vocab_size}; send text, \
-         or tokens of this model (LangChain sends text with `check_embedding_ctx_length=False`)"
-    );
-    Err(Error::invalid(field, message))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -480,18 +324,5 @@ mod tests {
         );
         let error = check_truncation(Some(EmbeddingInputTruncation::Tokens(257)), 256).unwrap_err();
         assert_eq!(error.field(), Some("truncate_prompt_tokens"));
-    }
-
-    #[test]
-    fn tokens_of_another_tokenizer_are_refused_with_the_way_out() {
-        let field = || "input[3]".to_owned();
-        assert_eq!(check_in_vocabulary(&[0, 30521], 30522, &field), Ok(()));
-        let error = check_in_vocabulary(&[5, 99_000], 30522, &field).unwrap_err();
-        assert_eq!(error.field(), Some("input[3]"));
-        assert!(
-            error
-                .to_string()
-                .contains("check_embedding_ctx_length=False")
-        );
     }
 }

@@ -1,7 +1,7 @@
 //! Puts the earlier turns of a stored conversation before a request's own messages.
 //!
-//! If they do not all fit into the model's context, the system message stays, and whole turns are
-//! left out, oldest first, unless the client forbids that. They remain stored.
+//! If they do not all fit into the model's context, the request fails. With truncation, the system message stays, and
+//! whole turns are left out, oldest first. They remain stored.
 
 use std::collections::HashSet;
 
@@ -20,7 +20,7 @@ use crate::auth::ApiCaller;
 use crate::contexts::{PastTurn, PendingConversationExchange};
 use crate::error::Error;
 use crate::gate::ContentCheckProof;
-use crate::input::{ConversationTarget, Prompt, PromptOverflowPolicy};
+use crate::input::{ConversationTarget, Prompt};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 
@@ -135,7 +135,7 @@ impl ConversationHistory {
                 + size(stored_messages)
                 + request.options.echoed_fields.len();
             if bytes > MAX_STORED_TURN_BYTES {
-                let message = "a stored turn is limited to 1 MiB; shorten it";
+                let message = "a stored turn is limited to 1 MiB; shorten it, or send it with `store` set to false";
                 return Err(Error::invalid(request.prompt_field, message));
             }
             memory.grow(bytes + inline_image_bytes(stored_messages))?;
@@ -274,20 +274,7 @@ async fn find_link_and_ancestors(
             parent,
             keep: should_store,
         } => (parent, true, should_store),
-        _ => (
-            chain.last().map(|head| head.turn),
-            is_conversation,
-            Some(true),
-        ),
-    };
-    let can_store = || {
-        // The rest of the tenant's storage is for clients that have asked for it.
-        let has_spare_storage = inference
-            .raft
-            .state()
-            .read(|state| state.has_spare_storage(&caller.tenant));
-        // Storing needs a quorum, which such a project does not want to depend on.
-        has_spare_storage && bytes <= MAX_STORED_TURN_BYTES && !caller.project.available
+        _ => (chain.last().map(|head| head.turn), is_conversation, true),
     };
     // The other site may have been lost before it could send the record.
     let is_unrecorded = || {
@@ -298,16 +285,13 @@ async fn find_link_and_ancestors(
     };
     let link = if !is_new && !is_unrecorded() {
         recorded_link(inference, request)?
-    } else if should_store.unwrap_or_else(can_store) {
-        match check_disk_space(inference, request, bytes).await {
-            Ok(()) => Some(TurnConversationLink {
-                context,
-                parent,
-                branches,
-            }),
-            Err(Error::DiskFull) if should_store.is_none() => None,
-            Err(error) => return Err(error),
-        }
+    } else if should_store {
+        check_disk_space(inference, request, bytes).await?;
+        Some(TurnConversationLink {
+            context,
+            parent,
+            branches,
+        })
     } else {
         None
     };
@@ -444,11 +428,10 @@ async fn fit_to_context(
         }
         _ => SystemMessageRetention::Latest,
     };
-    let mut cut_points = match request.options.overflow {
-        PromptOverflowPolicy::Refuse => vec![0],
-        PromptOverflowPolicy::TrimStored | PromptOverflowPolicy::TrimAll => {
-            valid_cut_points(past, &new_chat.messages)
-        }
+    let mut cut_points = if request.options.overflow.allows_truncation(model) {
+        valid_cut_points(past, &new_chat.messages)
+    } else {
+        vec![0]
     };
     let image_reader = images::ImageAttachmentReader {
         inference,

@@ -33,7 +33,7 @@ use super::{
 };
 use crate::error::Error;
 use crate::gate::{ContentCheckProof, ModelLocation};
-use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy, ReasoningPlacement};
+use crate::input::{GenerationOptions, Prompt, ReasoningPlacement};
 use crate::memory::{self, MemoryReservation};
 use crate::models::ResolvedModel;
 use crate::offload::offload_if_large;
@@ -91,7 +91,7 @@ pub(super) async fn admit(
 
     let (gate_result, pending_exchange) =
         assemble::assemble_prompt(inference, &model, &mut request, &mut memory).await?;
-    if request.options.overflow == PromptOverflowPolicy::TrimAll {
+    if request.options.overflow.allows_truncation(&model) {
         Box::pin(trim::trim_to_fit(inference, &model, &mut request, &memory)).await?;
     }
     let image_digests = load_images(inference, &hosted_model, &mut request, &mut memory).await?;
@@ -121,9 +121,7 @@ pub(super) async fn admit(
         }
     }
     template_variables::infer_thinking_from_name(&request.model_name, &mut request.options);
-    let cache_salt = inference
-        .pepper
-        .provider_cache_salt(&hosted_model.provider, &request.caller.tenant);
+    let cache_salt = inference.provider_cache_salt(&hosted_model.provider, &request.caller);
     let body = build_body(
         &hosted_model,
         &cache_salt.to_string(),
@@ -131,7 +129,9 @@ pub(super) async fn admit(
         &mut request.options,
         &mut memory,
     )?;
-    let max_tokens = resolve_max_tokens(inference, &hosted_model, &mut request, &body).await;
+    let max_tokens = resolve_max_tokens(&hosted_model, &mut request, &body);
+    let quota_limit =
+        quota_limit::QuotaLimit::for_new_turn(&request.caller, &request.options, max_tokens);
     let hosted_request = PreparedProviderRequest {
         reserved_prompt_tokens: body.reserved_tokens,
         estimate: body.prompt_estimate,
@@ -177,6 +177,8 @@ pub(super) async fn admit(
         delivery, record, ..
     } = &mut *admitted;
     delivery.stream = options.stream;
+    delivery.quota_limit = quota_limit;
+    delivery.is_structured = options.grammar.is_some();
     delivery.stop_strings = options.stop_strings;
     delivery.hides_reasoning = options.reasoning == ReasoningPlacement::Hidden;
     delivery.single_tool_call = !options.parallel_tool_calls;
@@ -326,9 +328,8 @@ fn parse_schema(text: &str) -> Result<Value, Error> {
     })
 }
 
-/// The smallest `max_tokens` that the client, the settings, the context length and the quota allow.
-async fn resolve_max_tokens(
-    inference: &InferenceService,
+/// The smallest `max_tokens` that the client, the settings and the context length allow.
+fn resolve_max_tokens(
     hosted_model: &HostedModel,
     request: &mut PromptAwaitingAdmission,
     body: &ProviderRequestBody,
@@ -346,21 +347,5 @@ async fn resolve_max_tokens(
     if request.options.max_tokens > Some(limit) {
         request.options.omissions.add("max_tokens", "lowered");
     }
-    let max_tokens = request.options.max_tokens.unwrap_or(limit).min(limit) as u32;
-    let requested_tokens = quota_limit::QuotaTokenDemand {
-        prompt_tokens: body.reserved_tokens as usize,
-        max_tokens,
-        options: &request.options,
-    };
-    let quota_max_tokens = quota_limit::lowered_max_tokens(
-        inference,
-        &request.caller,
-        &request.turn_kind,
-        requested_tokens,
-    )
-    .await;
-    if quota_max_tokens.is_some() {
-        request.options.omissions.add("max_tokens", "quota");
-    }
-    quota_max_tokens.unwrap_or(max_tokens)
+    request.options.max_tokens.unwrap_or(limit).min(limit) as u32
 }

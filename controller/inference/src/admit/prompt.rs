@@ -8,7 +8,7 @@ use izar_common::image::PreprocessedImage;
 use super::tokenize::{tokenize, truncate};
 use super::{PromptAwaitingAdmission, adapt, trim};
 use crate::error::Error;
-use crate::input::{GenerationOptions, Prompt, PromptOverflowPolicy};
+use crate::input::{GenerationOptions, Prompt};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 use crate::{InferenceService, template_variables};
@@ -42,7 +42,7 @@ pub async fn tokenize_prompt(
 ) -> Result<TokenizedPrompt, Error> {
     template_variables::infer_thinking_from_name(&request.model_name, &mut request.options);
     adapt_to_model(model, &mut request.prompt, &mut request.options)?;
-    if request.options.overflow == PromptOverflowPolicy::TrimAll {
+    if request.options.overflow.allows_truncation(model) {
         Box::pin(trim::trim_to_fit(inference, model, request, memory)).await?;
     }
 

@@ -1,4 +1,5 @@
-//! Leaves out the oldest of a request's own messages until its prompt fits, if the client allows that.
+//! Leaves out the oldest of a request's own messages until its prompt fits, if the client or an operator
+//! has asked for that.
 //!
 //! System messages, the question and the newest results of tools always stay, and no result loses its call.
 

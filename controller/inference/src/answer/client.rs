@@ -227,7 +227,6 @@ impl ClientSink {
         choice: u32,
         ending: ChoiceEnding,
         usage: TokenUsage,
-        is_prompt_truncated: bool,
     ) -> Option<StreamBufferWriter> {
         if let ClientSink::NonStreaming { .. } = self {
             let _ = self.end_choice(choice, ending.clone());
@@ -242,7 +241,6 @@ impl ClientSink {
                     choices,
                     usage,
                     numerics,
-                    is_prompt_truncated,
                 }));
                 None
             }

@@ -7,7 +7,6 @@ use std::pin::pin;
 
 use izar_cluster::agents::JobEventStream;
 use izar_common::chat::{FinishReason, ToolCall};
-use izar_common::id::TurnId;
 use izar_state::filter::{self, CategoryHitCount, FilterDirection};
 use izar_state::turns::{TurnAnswerAuditDetails, TurnOutcome};
 use tokio::sync::oneshot;
@@ -169,7 +168,7 @@ async fn wait_for_verdict(
         .answer_guard()
         .expect("only guarded answers are held");
     let verdict = tokio::select! {
-        verdict = apply_guard(guard_check, request.ctx.turn_id, choices) => verdict.map_err(PendingTurnOutcome::Failed),
+        verdict = apply_guard(guard_check, request, choices) => verdict.map_err(PendingTurnOutcome::Failed),
         () = keep_alive_until_disconnect(request, client) => Err(PendingTurnOutcome::Cancelled),
         () = inference.abort.cancelled() => Err(Error::ShuttingDown.into()),
     };
@@ -184,12 +183,20 @@ async fn wait_for_verdict(
     Ok(())
 }
 
-/// Has the guard check and change all choices at once. A block leaves them empty.
+/// Has the guard check and change all choices at once. A block leaves them empty, and so does a change to what
+/// a program reads: a tool call, or a structured answer.
 async fn apply_guard(
     guard_check: &RequestGuardChecker,
-    turn: TurnId,
+    request: &AdmittedRequest,
     choices: &mut [AnswerChoice],
 ) -> Result<GuardVerdict, Error> {
+    let turn = request.ctx.turn_id;
+    let read_by_program = |choice: &AnswerChoice| {
+        let text = request.delivery.is_structured.then(|| choice.text.clone());
+        (text, choice.tool_calls.clone())
+    };
+    let originals = Vec::from_iter(choices.iter().map(read_by_program));
+
     let mut calls: Vec<Vec<ToolCall>> = Vec::new();
     for (choice_index, choice) in (0..).zip(&mut *choices) {
         let with_id = |(index, AnswerToolCall { name, arguments })| ToolCall {
@@ -212,8 +219,13 @@ async fn apply_guard(
         .evaluate(FilterDirection::Output, None, &mut content)
         .await?;
 
-    for (choice, calls) in choices.iter_mut().zip(calls) {
-        if let GuardVerdict::Blocked { .. } = verdict {
+    let is_blocked = matches!(verdict, GuardVerdict::Blocked { .. });
+    for ((choice, calls), original) in choices.iter_mut().zip(calls).zip(originals) {
+        let without_id = |ToolCall {
+                              name, arguments, ..
+                          }| AnswerToolCall { name, arguments };
+        choice.tool_calls = calls.into_iter().map(without_id).collect();
+        if is_blocked || read_by_program(choice) != original {
             let ending = ChoiceEnding {
                 filtered: true,
                 ..FinishReason::Stop.into()
@@ -222,11 +234,6 @@ async fn apply_guard(
                 ending,
                 ..AnswerChoice::default()
             };
-        } else {
-            let without_id = |ToolCall {
-                                  name, arguments, ..
-                              }| AnswerToolCall { name, arguments };
-            choice.tool_calls = calls.into_iter().map(without_id).collect();
         }
     }
     Ok(verdict)

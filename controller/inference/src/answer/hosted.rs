@@ -76,7 +76,7 @@ pub async fn relay_answer(
         running_turn,
         restorer: word_list_check
             .and_then(|check| AnswerPseudonymRestorer::new(hosted_request, check.answer_syntax)),
-        word_filter: word_list_check.and_then(AnswerWordFilter::new),
+        word_filter: AnswerWordFilter::for_delivery(&request.delivery),
         answer_audit: AuditedAnswer::new(&request.caller),
         pieces: StoredAnswerParts::default(),
         memory: request.resources.memory.new_for_same_key(),
@@ -104,10 +104,8 @@ pub async fn relay_answer(
         }
     };
     let (usage, estimated_tokens) = relay.charged_usage(&pending_outcome);
-    let truncation = hosted_request
-        .loss_detector
-        .prompt_truncation(relay.provider_call.reported_usage());
-    let totals = relay.totals(usage, truncation.is_some());
+    let truncation = relay.prompt_truncation();
+    let totals = relay.totals(usage);
     relay.record_metrics(usage);
     // The provider must stop now, however long the record takes.
     drop(relay);
@@ -115,9 +113,6 @@ pub async fn relay_answer(
         record_estimate(inference, request, estimated_tokens).await;
     }
     if let Some(truncation) = truncation {
-        let mut omissions = request.delivery.omissions.clone();
-        omissions.add_provider_truncation();
-        running_turn.set_omissions(omissions.entries());
         record_truncation(inference, request, truncation).await;
     }
     (pending_outcome, totals)
@@ -239,6 +234,9 @@ impl HostedAnswerRelay<'_> {
             },
             update => update.map_err(|error| self.report_provider_error(error))?,
         };
+        if update.finish_reason.is_some() {
+            self.check_prompt_was_read()?;
+        }
         self.hosted_request
             .loss_detector
             .check_arguments(&update)
@@ -312,6 +310,36 @@ impl HostedAnswerRelay<'_> {
         })
     }
 
+    /// Set if the provider's count shows that it has read only a part of the prompt.
+    fn prompt_truncation(&self) -> Option<PromptTruncation> {
+        let reported = self.provider_call.reported_usage();
+        let truncation = self
+            .hosted_request
+            .loss_detector
+            .prompt_truncation(reported);
+        truncation.filter(|_| self.hosted_request.model.settings.detect_truncation)
+    }
+
+    fn check_prompt_was_read(&self) -> Result<(), Error> {
+        let Some(PromptTruncation {
+            estimated_tokens,
+            reported_tokens,
+        }) = self.prompt_truncation()
+        else {
+            return Ok(());
+        };
+        let reason = format!(
+            "has read only {reported_tokens} of the prompt's about {estimated_tokens} tokens; shorten it, or ask an \
+             operator to raise the server's context length (or, if its counts are wrong, to set detect_truncation = false)"
+        );
+        let model = &self.hosted_request.model.name;
+        Err(Error::provider(
+            model,
+            ProviderFailureClass::CutPrompt,
+            &reason,
+        ))
+    }
+
     /// Checks the answer against its constraints, before the client gets its end or any tool call.
     async fn check_constraints(&mut self, update: &AnswerUpdate) -> Result<(), Error> {
         let constraints = self.hosted_request.constraints.clone();
@@ -378,6 +406,9 @@ impl HostedAnswerRelay<'_> {
 
         let model = &self.hosted_request.model;
         let fault = match &error {
+            HostedError::Stream(error) if self.received_bytes > 0 && error.is_model_mistake() => {
+                ProviderFailureClass::InvalidAnswer
+            }
             _ if self.received_bytes > 0 => ProviderFailureClass::FailedMidStream,
             HostedError::Filtered => ProviderFailureClass::Filtered,
             HostedError::ContextTooLong => ProviderFailureClass::PromptTooLong {
@@ -406,7 +437,7 @@ impl HostedAnswerRelay<'_> {
         Error::provider(&model.name, fault, &cause)
     }
 
-    fn totals(&self, usage: TokenUsage, is_prompt_truncated: bool) -> TurnTotals {
+    fn totals(&self, usage: TokenUsage) -> TurnTotals {
         let inference = self.inference;
         let request = self.request;
         let filter_and_check = self
@@ -418,7 +449,6 @@ impl HostedAnswerRelay<'_> {
         });
         TurnTotals {
             usage,
-            is_prompt_truncated,
             details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: vec![self.answer_audit.digest(inference, &request.caller)],
                 hits: hits.unwrap_or_default(),

@@ -32,8 +32,6 @@ pub enum PendingTurnOutcome {
 #[derive(Debug, Clone, Default)]
 pub struct TurnTotals {
     pub usage: TokenUsage,
-    /// A provider has read only a part of the prompt.
-    pub is_prompt_truncated: bool,
     pub details: Box<TurnAnswerAuditDetails>,
     /// The choices as JSON, if the project keeps full texts.
     pub audit_text: Option<String>,

@@ -410,11 +410,7 @@ impl<'a> TokenPump<'a> {
                     request.model.tokenizer.clone(),
                     settings.clone(),
                 ),
-                word_filter: request
-                    .delivery
-                    .word_list_check
-                    .as_ref()
-                    .and_then(AnswerWordFilter::new),
+                word_filter: AnswerWordFilter::for_delivery(&request.delivery),
                 answer_audit: AuditedAnswer::new(&request.caller),
                 last_event_at: Instant::now(),
                 last_progress_at: Instant::now(),
@@ -477,7 +473,7 @@ impl<'a> TokenPump<'a> {
         let cached_tokens = self
             .choices
             .iter()
-            .filter_map(|choice| choice.generation.cached_tokens())
+            .map(|choice| choice.generation.cached_tokens().unwrap_or(0))
             .min()
             .unwrap_or(0);
         let completion_tokens = self
@@ -539,7 +535,6 @@ impl<'a> TokenPump<'a> {
             .collect();
         TurnTotals {
             usage: self.usage(),
-            is_prompt_truncated: false,
             details: Box::new(TurnAnswerAuditDetails {
                 answer_digests: answer_audits
                     .map(|audit| audit.digest(self.inference, &self.request.caller))
@@ -776,16 +771,15 @@ impl<'a> TokenPump<'a> {
     }
 
     /// Counts the prompt of a finished answer as hits and misses of the prefix cache, if workers computed it for this
-    /// request. They report nothing about an answer that the controller has cut, such as at a stop string.
+    /// request. An external engine may report nothing about an answer that the controller has cut.
     fn record_prefix_cache_tokens(&self) {
         let is_computed = self.request.job_spec.task.is_answer()
             && !self.details.agents.is_empty()
             && !self.is_answer_cache_hit()
             && !reads_first_answer(self.request);
-        let is_reported = self
-            .choices
-            .iter()
-            .any(|choice| choice.generation.cached_tokens().is_some());
+        let has_count = |choice: &RunningChoice<'_>| choice.generation.cached_tokens().is_some();
+        let is_reported =
+            self.request.model.engine.external.is_none() || self.choices.iter().any(has_count);
         if !is_computed || !is_reported {
             return;
         }
@@ -825,11 +819,7 @@ impl<'a> TokenPump<'a> {
             return Err(Error::Interrupted { reason });
         }
         choice.generation.restart(generation_settings(request));
-        choice.word_filter = request
-            .delivery
-            .word_list_check
-            .as_ref()
-            .and_then(AnswerWordFilter::new);
+        choice.word_filter = AnswerWordFilter::for_delivery(&request.delivery);
         choice.answer_audit = AuditedAnswer::new(&request.caller);
         choice.token_count = 0;
         self.pieces = StoredAnswerParts::default();

@@ -10,7 +10,7 @@ use futures_util::future;
 use izar_admin_types::TurnStage;
 use izar_admin_types::trace::TraceEventKind;
 use izar_cluster::agents::{JobEventStream, RoutingError};
-use izar_common::chat::TokenUsage;
+use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::wall_ms;
 use izar_common::tasks;
 use izar_state::filter::CategoryHitCount;
@@ -22,6 +22,7 @@ use super::holdback;
 use super::jobs::{first_routing_error, resume_choices, submit_choice};
 use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::pump::pump_tokens;
+use super::quota_wait;
 use super::record::{self, TurnOpeningError};
 use super::repeat::{self, OriginalAnswerAvailability};
 use super::wait::{self, AnswerTokenSource};
@@ -75,7 +76,12 @@ impl TurnTask {
         };
 
         let answering = async {
-            let opened = task.open().await;
+            let opened = loop {
+                let opened = task.open().await;
+                if !quota_wait::must_wait_again(&mut task.request) {
+                    break opened;
+                }
+            };
             task.trace_opening(opened.as_ref().err());
             match opened {
                 Ok((job_streams, token_source)) => task.generate(job_streams, token_source).await,
@@ -322,6 +328,14 @@ impl TurnTask {
             (Some(queue_permit), PendingTurnOutcome::Failed(_)) => queue_permit.finish(None),
             _ => {}
         }
+        if let PendingTurnOutcome::Finished {
+            overall_finish: FinishReason::Length,
+            ..
+        } = pending_outcome
+            && let Err(error) = self.request.check_shortened(&self.inference)
+        {
+            pending_outcome = error.into();
+        }
         self.running_turn.set_stage(TurnStage::Closing);
         let closing_started = Instant::now();
         if self.end_recorder == TurnEndRecordingOwner::ThisTask && !self.running_turn.is_current() {
@@ -422,8 +436,8 @@ impl TurnTask {
             &mut *pending_outcome,
         ) {
             let link = pending_exchange.link;
-            let exchange =
-                pending_exchange.into_stored(std::mem::take(pieces), ending, totals.usage);
+            let usage = request.usage_for_client(totals.usage);
+            let exchange = pending_exchange.into_stored(std::mem::take(pieces), ending, usage);
             match record::append_exchange(inference, request, link, exchange, outcome).await {
                 Ok(()) => return true,
                 Err(error) => *pending_outcome = error.into(),
@@ -493,12 +507,7 @@ fn send_last_event(
             ending,
             ..
         } => {
-            let unsent = client.finish(
-                last_choice,
-                ending,
-                totals.usage,
-                totals.is_prompt_truncated,
-            );
+            let unsent = client.finish(last_choice, ending, request.usage_for_client(totals.usage));
             metrics.ending_seconds.observe(closing_started.elapsed());
             unsent
         }

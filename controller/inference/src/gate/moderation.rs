@@ -1,7 +1,7 @@
 //! Reports what a project's word list and guard find in a text if it is a prompt. No model runs.
 
 use izar_common::id::TurnId;
-use izar_state::filter::CategoryHitCount;
+use izar_state::filter::{CategoryHitCount, FilterDirection, FilterVerdict, WordListCategory};
 
 use super::GatedTextPurpose;
 use super::walk::RequestTextsToCheck;
@@ -32,9 +32,6 @@ impl InferenceService {
             .content_gate(caller, turn, None, GatedTextPurpose::Moderation)
             .await?;
         let mut moderation = ModerationResult::default();
-        if gate.has_no_checks() {
-            return Ok(moderation);
-        }
         if let Some(guard_check) = &mut gate.guard_check {
             guard_check.settings.fails_open = false;
         }
@@ -42,7 +39,9 @@ impl InferenceService {
             .await?;
 
         let gate_result = gate.into_result();
-        if let Some(word_list_check) = gate_result.word_list_check {
+        if let Some(word_list_check) = gate_result.word_list_check
+            && word_list_check.list.categories().iter().any(judges_prompts)
+        {
             moderation.checked_by.push("word_list");
             moderation.hits = word_list_check.hits();
         }
@@ -55,6 +54,20 @@ impl InferenceService {
                 moderation.block_reason = Some(reason);
             }
         }
+        if moderation.checked_by.is_empty() {
+            let message = "nothing can check this text, because this project has neither a word list for prompts nor \
+                 a guard; ask an operator to run izar filters set or izar guards set";
+            return Err(Error::Invalid {
+                field: None,
+                message: message.to_owned(),
+            });
+        }
         Ok(moderation)
     }
+}
+
+/// Placeholders are no verdict on a text.
+fn judges_prompts(category: &WordListCategory) -> bool {
+    category.direction != Some(FilterDirection::Output)
+        && category.verdict != FilterVerdict::Pseudonymize
 }

@@ -93,6 +93,7 @@ impl<'a> RequestTextsToCheck<'a> {
             model_name: _,
             task: _,
             query_count: _,
+            trusts_token_ids: _,
             truncation: _,
             pools: _,
             dimensions: _,

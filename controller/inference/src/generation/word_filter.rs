@@ -3,6 +3,9 @@
 //! The filter comes after [`ChoiceGeneration`] and sees every piece before the client does. It lives as long as the
 //! choice, so text that it holds back stays held while the answer moves to another worker. Thinking, text, and the name
 //! and arguments of each tool call are checked separately.
+//!
+//! Programs act on tool calls and structured answers, and cannot tell a mask from a value. So these reach the client
+//! only once the answer has ended, and only unchanged.
 
 use std::sync::Arc;
 
@@ -14,6 +17,7 @@ use izar_state::filter::{
 use izar_text::answer_parser::AnswerPartKind;
 
 use super::{AnswerDelta, ChoiceGeneration, JobEnd, WorkerEventOutput};
+use crate::admit::AnswerDeliveryOptions;
 use crate::typed_values::AnswerRetyper;
 use crate::word_lists::WordListWithPromptFindings;
 
@@ -32,24 +36,33 @@ pub struct AnswerWordFilter {
     /// The category that has refused the prompt.
     refusal: Option<WordListCategory>,
     has_text: bool,
-    /// The position in the JSON of the tool arguments that were emitted so far.
-    json_state: JsonStringState,
-    /// A mask fell on a tool's name, or on a number in its arguments. No client could run that call.
-    is_call_broken: bool,
-}
-
-/// Whether a position in JSON is inside a string.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum JsonStringState {
-    Outside,
-    InString,
-    AfterBackslash,
+    /// Whether the answer's text has a form that the client has asked for, such as JSON.
+    is_structured: bool,
+    /// Whether the list can mask or stop an answer. If not, nothing needs to be held.
+    can_change_answer: bool,
+    /// The first part that a program reads, and everything after it.
+    held: Vec<(AnswerPartKind, String)>,
+    /// What the model has written of such a part, and the filter has not released yet.
+    unreleased: String,
+    /// The filter has changed such a part, which ends the answer.
+    is_withheld: bool,
 }
 
 impl AnswerWordFilter {
-    /// Returns `None` if the word list has not refused the prompt, and cannot change the answer.
-    pub fn new(word_list_check: &WordListWithPromptFindings) -> Option<Self> {
+    /// Returns `None` unless a word list has refused the prompt, or applies to the answer.
+    pub fn for_delivery(delivery: &AnswerDeliveryOptions) -> Option<Self> {
+        Self::new(delivery.word_list_check.as_ref()?, delivery.is_structured)
+    }
+
+    fn new(word_list_check: &WordListWithPromptFindings, is_structured: bool) -> Option<Self> {
         let list = &word_list_check.list;
+        let changes_answers = |category: &WordListCategory| {
+            category.direction != Some(FilterDirection::Input)
+                && !matches!(
+                    category.verdict,
+                    FilterVerdict::Flag | FilterVerdict::Pseudonymize
+                )
+        };
         let refusal = word_list_check.rejecting_category().cloned();
         let schemas = word_list_check.answer_schemas.as_ref();
         let is_needed =
@@ -67,8 +80,11 @@ impl AnswerWordFilter {
             findings: FilterFindings::default(),
             refusal,
             has_text: false,
-            json_state: JsonStringState::Outside,
-            is_call_broken: false,
+            is_structured,
+            can_change_answer: list.categories().iter().any(changes_answers),
+            held: Vec::new(),
+            unreleased: String::new(),
+            is_withheld: false,
         })
     }
 
@@ -78,7 +94,7 @@ impl AnswerWordFilter {
 
     /// Whether the word list has ended the answer.
     pub fn has_ended(&self) -> bool {
-        self.is_call_broken || self.rejecting_category().is_some()
+        self.is_withheld || self.rejecting_category().is_some()
     }
 
     /// Like [`ChoiceGeneration::handle_event`], but returns only what the client may see.
@@ -121,6 +137,10 @@ impl AnswerWordFilter {
             self.flush_part(&mut delta);
             if self.has_ended() {
                 *finish = FinishReason::Stop;
+            } else {
+                for (kind, text) in self.held.drain(..) {
+                    delta.push_part(kind, text, []);
+                }
             }
             if let Some(refusal) = self
                 .rejecting_category()
@@ -165,14 +185,15 @@ impl AnswerWordFilter {
 
     /// Filters the next text of the current part into `delta`.
     fn filter_text(&mut self, text: &str, delta: &mut AnswerDelta) {
+        if self.is_read_by_program() {
+            self.unreleased.push_str(text);
+        }
         let new_filter =
             |syntax| TextFilter::new(self.list.clone(), FilterDirection::Output, syntax);
         let shown = match self.part_kind {
             // A name must stay in one piece.
             AnswerPartKind::Call(_) => {
-                let name = new_filter(TextSyntax::Plain).check(text, &mut self.findings);
-                self.is_call_broken |= name != text;
-                name
+                new_filter(TextSyntax::Plain).check(text, &mut self.findings)
             }
             AnswerPartKind::Text => self.text_filter.push(text, &mut self.findings),
             AnswerPartKind::Reasoning => self
@@ -200,108 +221,206 @@ impl AnswerWordFilter {
             None => self.text_filter.pause(&mut self.findings),
         };
         self.emit(delta, rest);
-        self.json_state = JsonStringState::Outside;
+        self.is_withheld |= !self.unreleased.is_empty();
     }
 
-    fn emit(&mut self, delta: &mut AnswerDelta, text: String) {
-        if let AnswerPartKind::Arguments(_) = self.part_kind {
-            for c in text.chars() {
-                self.is_call_broken |= c == '*' && self.json_state == JsonStringState::Outside;
-                self.json_state = match (self.json_state, c) {
-                    (JsonStringState::Outside, '"') | (JsonStringState::AfterBackslash, _) => {
-                        JsonStringState::InString
-                    }
-                    (JsonStringState::InString, '"') => JsonStringState::Outside,
-                    (JsonStringState::InString, '\\') => JsonStringState::AfterBackslash,
-                    (same, _) => same,
-                };
+    /// Whether the current part must reach the client whole and unchanged, or not at all.
+    fn is_read_by_program(&self) -> bool {
+        self.can_change_answer
+            && match self.part_kind {
+                AnswerPartKind::Call(_) | AnswerPartKind::Arguments(_) => true,
+                AnswerPartKind::Text => self.is_structured,
+                AnswerPartKind::Reasoning => false,
             }
+    }
+
+    /// Passes on, or holds, what the filter has released of the current part.
+    fn emit(&mut self, delta: &mut AnswerDelta, text: String) {
+        if text.is_empty() || self.is_withheld {
+            return;
         }
-        if !self.is_call_broken {
-            self.has_text |= self.part_kind == AnswerPartKind::Text && !text.is_empty();
-            delta.push_part(self.part_kind, text, []);
+        if self.is_read_by_program() {
+            if !self.unreleased.starts_with(&text) {
+                self.is_withheld = true;
+                return;
+            }
+            self.unreleased.drain(..text.len());
+        } else if self.held.is_empty() {
+            self.has_text |= self.part_kind == AnswerPartKind::Text;
+            return delta.push_part(self.part_kind, text, []);
+        }
+        // Pieces are joined, because an event for each token at once could overflow the stream's buffer.
+        match self.held.last_mut() {
+            Some((kind, held)) if *kind == self.part_kind => held.push_str(&text),
+            _ => self.held.push((self.part_kind, text)),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use AnswerPartKind::{Arguments, Call, Reasoning, Text};
     use izar_common::id::Hash;
 
     use super::*;
 
-    /// What the client sees of these pieces, and whether the answer ends.
-    fn check(pieces: &[(AnswerPartKind, &str)]) -> (Vec<(AnswerPartKind, String)>, bool) {
-        let list = WordList::parse("[names] mask\n夜莺\n4711\n[secret] block\nmerger").unwrap();
+    const LIST: &str = "[names] mask\n夜莺\n4711\n[secret] block\nmerger";
+
+    /// What the client sees of an answer.
+    #[derive(Debug, PartialEq)]
+    struct Shown {
+        /// Consecutive pieces of one kind are joined.
+        parts: Vec<(AnswerPartKind, String)>,
+        is_filtered: bool,
+    }
+
+    fn filter_for(list: &str, is_structured: bool) -> AnswerWordFilter {
         let word_list_check = WordListWithPromptFindings {
             version: Hash([0; 32]),
-            list: list.into(),
+            list: WordList::parse(list).unwrap().into(),
             findings: FilterFindings::default(),
-            answer_syntax: TextSyntax::Plain,
+            answer_syntax: if is_structured {
+                TextSyntax::Json
+            } else {
+                TextSyntax::Plain
+            },
             has_labels: false,
             answer_schemas: None,
         };
+        AnswerWordFilter::new(&word_list_check, is_structured).unwrap()
+    }
+
+    fn step(kind: AnswerPartKind, text: &str) -> WorkerEventOutput {
         let mut generated = WorkerEventOutput::default();
-        let mut delta = AnswerDelta::default();
-        for (kind, text) in pieces {
-            generated.delta.push_part(*kind, text.to_string(), []);
+        generated.delta.push_part(kind, text.to_owned(), []);
+        generated
+    }
+
+    /// Filters an answer whose parts arrive in pieces of so many characters.
+    fn run(parts: &[(AnswerPartKind, &str)], is_structured: bool, piece_chars: usize) -> Shown {
+        let mut steps = Vec::new();
+        for (kind, text) in parts {
+            let size = if matches!(kind, Call(_)) {
+                usize::MAX
+            } else {
+                piece_chars
+            };
+            let chars = Vec::from_iter(text.chars());
+            steps.extend(
+                chars
+                    .chunks(size)
+                    .map(|piece| step(*kind, &String::from_iter(piece))),
+            );
         }
-        let end = AnswerWordFilter::new(&word_list_check)
-            .unwrap()
-            .filter_pieces(generated, &mut delta);
-        let pieces = delta
-            .pieces()
-            .map(|piece| (piece.kind, piece.text.to_owned()));
-        (pieces.collect(), end.is_some())
+        steps.push(WorkerEventOutput {
+            end: Some(JobEnd::Finished(FinishReason::Stop)),
+            ..WorkerEventOutput::default()
+        });
+
+        let mut filter = filter_for(LIST, is_structured);
+        let mut parts: Vec<(AnswerPartKind, String)> = Vec::new();
+        for generated in steps {
+            let filtered = filter.filter_step(generated);
+            for piece in filtered.delta.pieces() {
+                match parts.last_mut() {
+                    Some((kind, text)) if *kind == piece.kind => text.push_str(piece.text),
+                    _ => parts.push((piece.kind, piece.text.to_owned())),
+                }
+            }
+            if filtered.end.is_some() {
+                break;
+            }
+        }
+        Shown {
+            parts,
+            is_filtered: filter.has_ended(),
+        }
+    }
+
+    /// Checks what the client sees, however the answer is cut into pieces.
+    #[track_caller]
+    fn check(
+        parts: &[(AnswerPartKind, &str)],
+        is_structured: bool,
+        shown: &[(AnswerPartKind, &str)],
+        is_filtered: bool,
+    ) {
+        let expected = Shown {
+            parts: shown
+                .iter()
+                .map(|(kind, text)| (*kind, (*text).to_owned()))
+                .collect(),
+            is_filtered,
+        };
+        for piece_chars in [1, 2, 3, 5, 1000] {
+            assert_eq!(
+                run(parts, is_structured, piece_chars),
+                expected,
+                "pieces of {piece_chars}"
+            );
+        }
     }
 
     #[test]
     fn a_term_is_found_around_a_tool_call() {
-        let (shown, has_ended) = check(&[
-            (AnswerPartKind::Text, "a mer"),
-            (AnswerPartKind::Call(0), "f"),
-            (AnswerPartKind::Text, "ger."),
-        ]);
-        let texts: Vec<_> = shown.iter().map(|(_, text)| text).collect();
-        assert_eq!(texts, ["a ", "mer", "f"]);
-        assert!(has_ended);
+        let parts = [(Text, "a mer"), (Call(0), "f"), (Text, "ger.")];
+        check(&parts, false, &[(Text, "a mer")], true);
     }
 
     #[test]
-    fn a_mask_that_would_break_a_call_ends_the_answer() {
-        let ends = |name, arguments| {
-            check(&[
-                (AnswerPartKind::Call(0), name),
-                (AnswerPartKind::Arguments(0), arguments),
-            ])
-            .1
-        };
-        assert!(!ends("f", r#"{"a":"\"4711"}"#));
-        assert!(ends("f", r#"{"a":"\\","b":4711}"#));
-        assert!(ends("call_4711", "{}"));
+    fn a_call_that_the_list_would_change_is_withheld_with_all_others() {
+        for (name, arguments) in [
+            ("f", r#"{"a":"\"4711"}"#),
+            ("f", r#"{"a":"\u591c莺"}"#),
+            ("f", r#"{"a":"\\","b":4711}"#),
+            ("f", r#"{"a":"the merger"}"#),
+            ("f", r#"{"a":"4711"#),
+            ("call_4711", "{}"),
+        ] {
+            let parts = [
+                (Reasoning, "夜莺 me"),
+                (Call(0), "first"),
+                (Arguments(0), "{}"),
+                (Call(1), name),
+                (Arguments(1), arguments),
+            ];
+            check(&parts, false, &[(Reasoning, "** me")], true);
+        }
     }
 
     #[test]
-    fn thinking_and_tool_calls_are_checked_and_keep_their_order() {
-        let call = AnswerPartKind::Call(0);
-        let arguments = AnswerPartKind::Arguments(0);
-        let (shown, has_ended) = check(&[
-            (AnswerPartKind::Reasoning, "夜"),
-            (AnswerPartKind::Reasoning, "莺 me"),
-            (call, "merge"),
-            (arguments, r#"{"a":"\u59"#),
-            (arguments, r#"1c莺","b":"mer"#),
-            (arguments, r#"ger"}"#),
-            (AnswerPartKind::Text, "done"),
-        ]);
-        let expected = [
-            (AnswerPartKind::Reasoning, "** "),
-            (AnswerPartKind::Reasoning, "me"),
-            (call, "merge"),
-            (arguments, r#"{"a":""#),
-            (arguments, r#"**","b":""#),
+    fn calls_without_a_hit_arrive_unchanged_and_in_order() {
+        let call = [
+            (Call(0), "merge"),
+            (Arguments(0), r#"{"a":"2 * 47","b":"merge"}"#),
         ];
-        assert_eq!(shown, expected.map(|(kind, text)| (kind, text.to_owned())));
-        assert!(has_ended);
+        let parts = [&[(Text, "夜莺")], &call[..], &[(Text, " 夜莺")]].concat();
+        let shown = [&[(Text, "**")], &call[..], &[(Text, " **")]].concat();
+        check(&parts, false, &shown, false);
+    }
+
+    #[test]
+    fn a_structured_answer_arrives_unchanged_or_not_at_all() {
+        for changed in [
+            r#"{"value": 4711}"#,
+            r#"{"value": "夜莺"}"#,
+            r#"["a", "merger"]"#,
+        ] {
+            check(
+                &[(Reasoning, "夜莺"), (Text, changed)],
+                true,
+                &[(Reasoning, "**")],
+                true,
+            );
+        }
+        let harmless = [(Text, r#"{"value": 47}"#)];
+        check(&harmless, true, &harmless, false);
+    }
+
+    #[test]
+    fn a_list_that_only_flags_holds_nothing_back() {
+        let mut filter = filter_for("[watched] flag\nmerger", true);
+        let text = r#"{"about": "merger", "#;
+        assert_eq!(filter.filter_step(step(Text, text)).delta.text(), text);
     }
 }

@@ -15,8 +15,8 @@ use izar_state::items::ItemKind;
 use super::lookup::{EmbeddedQuery, KnowledgeBaseSearch, RankedPassages};
 use super::{KnowledgeBase, KnowledgeService, filter, follow_up, ranking};
 
-/// The longest query, in bytes. An embedding model reads less.
-const MAX_QUERY_BYTES: usize = 8 << 10;
+/// The longest query, in bytes. Of a chat's question, which its model reads whole, only so much is searched for.
+pub const MAX_QUERY_BYTES: usize = 8 << 10;
 
 /// Returns the best passages, best first. `earlier` has the questions before the query, newest first. `location` is
 /// that of the model that will read the passages.

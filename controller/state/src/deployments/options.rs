@@ -4,6 +4,7 @@
 //! has the same bytes as in the first release.
 
 use izar_common::id::DeploymentId;
+use izar_common::wire::level::{FEATURE_LEVEL_5, FEATURE_LEVEL_6};
 use izar_common::wire::{Extensible, WireMessage};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ pub struct ServingOptions {
     /// Its workers are stopped after this long without a request. Never 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_after_s: Option<u32>,
-    /// Texts that are too long to embed are cut instead of refused. Never `false`.
+    /// Conversations and texts that are too long are cut instead of refused. Never `false`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub truncate_inputs: Option<bool>,
     /// The load may raise the number of replicas up to this. Never 0.
@@ -37,6 +38,9 @@ pub struct ServingOptions {
     /// A replica is drained when it was not needed for this long; 900 by default. Never 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scale_down_after_s: Option<u32>,
+    /// Token ids that clients send for embeddings are those of this model's tokenizer. Never `false`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trust_token_ids: Option<bool>,
 }
 
 /// The options of one deployment.
@@ -51,6 +55,12 @@ pub struct DeploymentOptions {
 pub(crate) struct SleepingDeploymentRow(DeploymentId);
 
 impl ServingOptions {
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        self.trust_token_ids
+            .map_or(FEATURE_LEVEL_5, |_| FEATURE_LEVEL_6)
+    }
+
     /// `scale_up_after_s`, or its default.
     pub fn scale_up_delay_s(&self) -> u32 {
         self.scale_up_after_s.unwrap_or(60)

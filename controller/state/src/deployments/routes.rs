@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use izar_common::id::{DeploymentId, Hash};
+use izar_common::wire::level::{FEATURE_LEVEL_5, FEATURE_LEVEL_6};
 use izar_common::wire::{Extensible, WireMessage};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,9 @@ pub struct ModelRoute {
     /// The targets and fall-backs that are hosted models, not deployments.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub also_hosted: BTreeSet<DeploymentId>,
+    /// Conversations and texts that are too long for a model are cut instead of refused.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub truncate_inputs: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +50,15 @@ pub struct WeightedRouteTarget {
 pub(crate) struct ModelRouteRow(DeploymentId, Extensible<ModelRoute>);
 
 impl ModelRoute {
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        if self.truncate_inputs {
+            FEATURE_LEVEL_6
+        } else {
+            FEATURE_LEVEL_5
+        }
+    }
+
     /// The route that an alias is equivalent to.
     pub fn single_target(deployment: DeploymentId) -> Self {
         Self {

@@ -33,16 +33,6 @@ impl ReplicatedState {
             .saturating_sub(self.refunded_erasure_bytes(tenant))
     }
 
-    /// Whether a tenant has used less than half of its limit.
-    pub fn has_spare_storage(&self, tenant: &TenantId) -> bool {
-        let mib = self
-            .config
-            .tenants
-            .get(tenant)
-            .map_or(0, |tenant| tenant.context_mib);
-        2 * self.context_bytes(tenant) < u64::from(mib) << 20
-    }
-
     /// Checks that a tenant may store more.
     pub fn check_storage(&self, tenant: &TenantId) -> Result<(), CommandRejection> {
         let mib = self

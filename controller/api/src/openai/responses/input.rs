@@ -105,12 +105,10 @@ fn add_item(
             let content = item
                 .content
                 .ok_or_else(|| Error::required(&field_path("content")))?;
-            builder.add_message(message_from_content(
-                role,
-                content,
-                &field_path("content"),
-                &mut options.attachments,
-            )?);
+            let path = field_path("content");
+            let mut message = message_from_content(role, content, &path, &mut options.attachments)?;
+            parts::name_speaker(&mut message, item.name.as_deref());
+            builder.add_message(message);
         }
         // Client agents send back all output. The retrieved passages were only for that earlier question.
         Some("file_search_call") => {}

@@ -6,16 +6,19 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use izar_common::chat::{ChatTool, Conversation, MAX_TOP_LOGPROBS, OutputGrammar, ToolChoice};
+use izar_gateway::body;
 use izar_inference::end_user;
 use izar_inference::error::Error;
 use izar_inference::input::{
     self, GenerationOptions, InferenceRequest, Prompt, PromptOverflowPolicy, RetrievalOptions,
     check_range,
 };
+use izar_inference::offload::offload_if_large;
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
+use serde_ignored::Path;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -214,6 +217,43 @@ enum EchoedTextFormat {
 }
 
 impl Body {
+    /// Parses a body. Unknown fields are ignored, except in a search, where a misspelt filter would widen it.
+    pub fn parse(json: &[u8]) -> Result<Self, Error> {
+        // The first unknown field of each tool, by the tool's index.
+        let mut unknown_fields = BTreeMap::new();
+        let mut note_unknown = |path: Path<'_>| {
+            if let Path::Map { parent, key } = path
+                && let Path::Seq { parent, index } = parent
+                && let Path::Some { parent } = parent
+                && let Path::Map {
+                    parent: Path::Root,
+                    key: list,
+                } = parent
+                && list == "tools"
+            {
+                unknown_fields
+                    .entry(*index)
+                    .or_insert_with(|| format!("{key:.100}"));
+            }
+        };
+        let parsed: Self = offload_if_large(json.len(), || {
+            body::parse_json_noting_unknown(json, &mut note_unknown)
+        })?;
+
+        for (index, tool) in parsed.tools.iter().flatten().enumerate() {
+            if let Some(name) = unknown_fields.get(&index)
+                && tool.r#type.as_deref() == Some(FILE_SEARCH_TOOL_TYPE)
+            {
+                let message = format!(
+                    "`tools[{index}]`: unknown field `{name}`; `file_search` takes `vector_store_ids`, \
+                     `max_num_results`, `filters` and `ranking_options`"
+                );
+                return Err(Error::invalid(format!("tools[{index}]"), message));
+            }
+        }
+        Ok(parsed)
+    }
+
     /// Converts the body to a request, and checks the range of every value.
     pub fn into_request(mut self) -> Result<InferenceRequest, Error> {
         self.check_supported()?;
@@ -268,7 +308,7 @@ impl Body {
             repetition_penalty: positive_up_to("repetition_penalty", self.repetition_penalty, 2.0)?,
             seed: self.seed.map(parameters::parse_seed).transpose()?.flatten(),
             stop_strings: parameters::parse_stops("stop", self.stop.take())?,
-            overflow: self.parse_truncation()?,
+            overflow: PromptOverflowPolicy::parse(self.truncation.as_deref())?,
             logprobs: self.parse_logprobs()?,
             max_tokens: self.max_output_tokens,
             stream: self.stream.unwrap_or(false),
@@ -303,9 +343,8 @@ impl Body {
         let metadata = self.take_metadata()?;
         let echoed = EchoedRequestFields {
             truncation: match options.overflow {
-                PromptOverflowPolicy::TrimAll => "auto",
-                PromptOverflowPolicy::TrimStored if self.has_history() => "auto",
-                _ => "disabled",
+                PromptOverflowPolicy::Truncate => "auto",
+                PromptOverflowPolicy::Unspecified | PromptOverflowPolicy::Refuse => "disabled",
             },
             conversation: self
                 .conversation
@@ -343,18 +382,6 @@ impl Body {
 
     fn has_history(&self) -> bool {
         self.previous_response_id.is_some() || self.conversation.is_some()
-    }
-
-    fn parse_truncation(&self) -> Result<PromptOverflowPolicy, Error> {
-        match self.truncation.as_deref() {
-            None => Ok(PromptOverflowPolicy::TrimStored),
-            Some("auto") => Ok(PromptOverflowPolicy::TrimAll),
-            Some("disabled") => Ok(PromptOverflowPolicy::Refuse),
-            Some(_) => Err(Error::invalid(
-                "truncation",
-                "`truncation` must be auto or disabled",
-            )),
-        }
     }
 
     /// Parses whether the response is stored, and which response or conversation the request continues.
@@ -395,7 +422,7 @@ impl Body {
                 .as_deref()
                 .map(super::parse_response_id)
                 .transpose()?,
-            keep: self.store.or(options.background.then_some(true)),
+            keep: self.store.unwrap_or(true),
         });
         Ok(())
     }

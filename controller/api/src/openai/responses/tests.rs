@@ -266,7 +266,6 @@ fn a_whole_response_and_the_last_event_of_a_stream_are_the_same() {
         choices: vec![choice],
         usage: USAGE,
         numerics: None,
-        is_prompt_truncated: false,
     };
     let whole: Value =
         serde_json::from_slice(&ResponsesDialect.write_answer(&metadata, &answer)).unwrap();

@@ -30,7 +30,7 @@ use crate::openai::objects::{
 const MAX_SEARCHED_VECTOR_STORES: usize = 8;
 const MAX_SEARCH_RESULTS: usize = 50;
 
-/// The most texts in a query. They are joined, and only their first 8 KiB count.
+/// The most texts in a query. They are joined.
 const MAX_TEXTS_PER_SEARCH_QUERY: usize = 1024;
 
 /// The default number of results that a search returns, and of passages that a model gets in its prompt.
@@ -48,28 +48,38 @@ pub struct FileSearch {
 }
 
 #[derive(Debug, Clone, Default, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Ranking {
     #[serde(skip_serializing_if = "Option::is_none")]
     score_threshold: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     hybrid_search: Option<Weights>,
-    /// OpenAI's `ranker` names its own models, and is ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     reranker: Option<String>,
+    /// OpenAI's `ranker` names its own models, and is ignored.
+    #[serde(rename = "ranker", skip_serializing)]
+    #[schemars(skip)]
+    _ranker: Option<IgnoredAny>,
 }
 
 #[derive(Debug, Clone, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 struct Weights {
     embedding_weight: f32,
     text_weight: f32,
 }
 
+/// Unknown fields are refused, because a misspelt filter would widen the search.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Search {
     query: Option<Box<RawValue>>,
     max_num_results: Option<usize>,
     filters: Option<Box<RawValue>>,
     ranking_options: Option<Ranking>,
+    /// OpenAI's permission to rewrite the query. Izar never does, as `search_query` in the response shows.
+    #[serde(rename = "rewrite_query")]
+    _rewrite_query: Option<bool>,
 }
 
 pub fn routes(router: Router<Gateway>, deps: Arc<VectorStoreRouteDeps>) -> Router<Gateway> {
@@ -127,9 +137,18 @@ async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
         max_num_results,
         filters,
         ranking_options,
+        ..
     } = body::parse_json(&request.body)?;
     let query = query.ok_or_else(|| Error::required("query"))?;
     let queries = offload_if_large(query.get().len(), || parse_queries(query.get()))?;
+    let query = queries.join("\n");
+    if query.trim().len() > knowledge::MAX_QUERY_BYTES {
+        let message = format!(
+            "`query` is longer than {} bytes; shorten it",
+            knowledge::MAX_QUERY_BYTES
+        );
+        return Err(Error::invalid("query", message));
+    }
     let file_search = FileSearch {
         vector_store_ids: vec![objects::path_segment(&request, 1).to_owned()],
         max_num_results: max_num_results.or(Some(DEFAULT_SEARCH_RESULTS)),
@@ -141,7 +160,7 @@ async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
         &request.caller,
         &request.ctx,
         &file_search.into_retrieval()?,
-        &queries.join("\n"),
+        &query,
         &[],
         ModelLocation::Local,
     )
