@@ -43,6 +43,11 @@
         - controller
         - agent
       when: inventory_hostname in groups[item ~ 's'] | default([])
+    - name: Check its sandbox for uploads
+      ansible.builtin.include_role:
+        name: controller
+        tasks_from: sandbox
+      when: inventory_hostname in groups['controllers'] | default([])
     - name: Check its GPUs
       ansible.builtin.include_role:
         name: gpu

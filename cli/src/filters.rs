@@ -15,7 +15,6 @@ use izar_state::filter::{FilterDirection, WordList};
 use serde_json::{Value, json};
 
 use crate::names::ResourceKind;
-use crate::providers::masking_gaps;
 use crate::{GlobalArgs, show};
 
 /// How much of a line shows whether its encoding is right.
@@ -67,7 +66,6 @@ pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::R
             let body = json!({ "text": read_word_list(&list)?.0 });
             let previous_lists = ResourceKind::WORD_LIST.list(&globals.admin()).await;
             let summary: WordListSummary = globals.admin().put(&path(&project), &body).await?;
-            masking_gaps::warn(&globals.admin(), &project).await;
             show::print(globals.json, &summary, |summary| {
                 previous_lists.describe_outcome(&project, summary)
                     + &format_word_lists(std::slice::from_ref(summary))
@@ -89,7 +87,6 @@ pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::R
         }
         WordFiltersCommand::Remove { project } => {
             let removed: Value = globals.admin().delete(&path(&project)).await?;
-            masking_gaps::warn(&globals.admin(), &project).await;
             show::print(globals.json, &removed, |_| {
                 format!("removed the word list of {project}\n")
             })
@@ -130,6 +127,9 @@ pub fn read_word_list(args: &WordListFileArgs) -> anyhow::Result<(String, Arc<Wo
     let normalized = word_list::normalize(&text);
     let list = WordList::parse_with_line_numbers(&normalized.text, &normalized.source_lines)
         .map_err(|errors| anyhow!("{name} is not a valid word list:\n{errors}"))?;
+    normalized
+        .check_doubts()
+        .map_err(|doubts| anyhow!("{name} is not a valid word list:\n{doubts}"))?;
     for warning in normalized.warnings() {
         eprintln!("izar: warning: {name}, {warning}");
     }

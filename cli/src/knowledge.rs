@@ -152,6 +152,9 @@ enum KnowledgeCommand {
     Read {
         /// PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown or text
         file: PathBuf,
+        /// Read it even if this machine cannot confine the parser with seccomp and Landlock
+        #[arg(long)]
+        allow_unconfined: bool,
     },
     /// Show the passages that fit a query best
     Search {
@@ -230,7 +233,14 @@ fn explain_missing_permission(error: anyhow::Error) -> anyhow::Error {
 
 async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Result<()> {
     let as_json = globals.json;
-    if let KnowledgeCommand::Read { file } = &args.command {
+    if let KnowledgeCommand::Read {
+        file,
+        allow_unconfined,
+    } = &args.command
+    {
+        if *allow_unconfined {
+            izar_documents::reader::allow_unconfined();
+        }
         return read::run(file, as_json).await;
     }
     let api = InferenceApiClient::new(&args.connection, globals)?;

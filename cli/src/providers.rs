@@ -1,6 +1,5 @@
 //! `izar providers`: which projects may reach which hosted services.
 
-pub mod masking_gaps;
 mod model_test;
 
 use clap::Subcommand;
@@ -27,6 +26,10 @@ pub enum ProvidersCommand {
         /// Also let passages of knowledge bases, stored history, images and attachments leave
         #[arg(long)]
         documents: bool,
+        /// Let the provider read identity, card and mobile numbers and email addresses, unless the project's word list
+        /// hides them; by default it gets placeholders
+        #[arg(long)]
+        real_numbers: bool,
     },
     /// Withdraw a project's permission; answers that have begun still finish
     Deny {
@@ -59,16 +62,14 @@ pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> any
             provider,
             project,
             documents,
+            real_numbers,
         } => {
-            let admin = globals.admin();
-            let providers = admin
-                .put(
-                    &path(&provider, &project),
-                    &AllowProviderRequest { documents },
-                )
-                .await?;
-            masking_gaps::warn(&admin, &project).await;
-            providers
+            let request = AllowProviderRequest {
+                documents,
+                real_numbers,
+            };
+            let path = path(&provider, &project);
+            globals.admin().put(&path, &request).await?
         }
         ProvidersCommand::Deny { provider, project } => {
             globals.admin().delete(&path(&provider, &project)).await?
@@ -83,10 +84,12 @@ pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> any
 fn provider_row(provider: &ProviderView) -> Vec<String> {
     let list = |names: Vec<String>| show::or_dash((!names.is_empty()).then(|| names.join(", ")));
     let projects = provider.projects.iter().map(|permission| {
-        if permission.documents {
-            format!("{} (with documents)", permission.project)
-        } else {
-            permission.project.to_string()
+        let project = &permission.project;
+        match (permission.documents, permission.real_numbers) {
+            (true, true) => format!("{project} (with documents and real numbers)"),
+            (true, false) => format!("{project} (with documents)"),
+            (false, true) => format!("{project} (with real numbers)"),
+            (false, false) => project.to_string(),
         }
     });
     vec![

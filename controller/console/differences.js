@@ -18,5 +18,6 @@ export function differences(all = []) {
 /** @param {string | null} json What a project may send to a provider. */
 function permission(json) {
   if (json === '"not allowed"') return t("not allowed");
-  return json === '"allowed, with documents"' ? t("allowed, with documents") : t("allowed, without documents");
+  const allowed = json?.includes("with documents") ? t("allowed, with documents") : t("allowed, without documents");
+  return json?.includes("with real numbers") ? t("{0}, with real personal numbers", allowed) : allowed;
 }

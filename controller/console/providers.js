@@ -8,8 +8,14 @@ import { choice, flag } from "./forms.js";
 import { Loaded, action, failure, listing, toolbar } from "./parts.js";
 import { t } from "./text.js";
 
-/** @typedef {{project: string, documents: boolean}} Permission */
+/** @typedef {{project: string, documents: boolean, real_numbers?: boolean}} Permission */
 /** @typedef {{name: string, url: string | null, models: string[], projects: Permission[]}} Provider */
+
+/** @param {Permission} permission */
+function whatMayLeave({ documents, real_numbers }) {
+  const texts = documents ? t("messages, passages, stored conversations, images and attachments") : t("messages only");
+  return real_numbers ? t("{0}, with real personal numbers", texts) : texts;
+}
 
 /** @param {State} state @returns {Page} */
 export function providers(state) {
@@ -29,10 +35,11 @@ export function providers(state) {
       disabled: Boolean(was),
     });
     const documents = flag(t("Also passages, stored conversations, images and attachments"), was?.documents);
+    const numbers = flag(t("Real personal numbers instead of placeholders"), was?.real_numbers);
     const question = {
       title: t("Allow sending to {0}?", provider.name),
       effect: t("The project's messages may then leave this site for {0}. Izar cannot erase them there.", provider.url),
-      fields: [project.element, documents.element],
+      fields: [project.element, documents.element, numbers.element],
       verb: t("Allow"),
       danger: true,
     };
@@ -40,7 +47,7 @@ export function providers(state) {
       /** @type {Provider | undefined} */
       const current = await latest("providers", "name", provider.name);
       const permission = current?.projects.find((one) => one.project === project.read());
-      const order = { documents: documents.read() };
+      const order = { documents: documents.read(), real_numbers: numbers.read() || undefined };
       refuseConflict(was, permission, order);
       await change("PUT", path(provider, project.read()), order).then(data.reload);
     });
@@ -78,12 +85,7 @@ export function providers(state) {
     return listing(state, { title: t("Permissions"), rows, words: (row) => [row.project, row.provider.name], empty }, [
       [t("Project"), (row) => h("b", null, row.project)],
       [t("Provider"), (row) => row.provider.name],
-      [
-        t("What may leave"),
-        (row) =>
-          row.documents ? t("messages, passages, stored conversations, images and attachments") : t("messages only"),
-        "text",
-      ],
+      [t("What may leave"), whatMayLeave, "text"],
       state.may("security") && [
         t("Actions"),
         (row) => [

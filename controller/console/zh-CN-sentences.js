@@ -117,8 +117,8 @@ export const SENTENCES = {
   "4 bits (int4), which makes answers worse": "4 位（int4），回答质量会有所下降",
   "calibrated rounding has no effect, because no weights are rounded to 4 bits":
     "没有权重被舍入为 4 位，因此校准舍入不起作用",
-  "the rounding is plain, which loses more quality, because calibrating would leave {0}":
-    "已使用质量损失更大的普通舍入，因为校准会导致 {*0}",
+  "free some memory, or add --rounding plain, which loses more quality, because calibrating would leave {0}":
+    "校准会导致 {*0}。请释放内存，或改用质量损失更大的普通舍入",
   "8 bits, and the routed experts to 4 (int4-experts)": "8 位，其中路由专家为 4 位（int4-experts）",
   "int4 also rounds attention and shared experts to 4 bits; --quant int4-experts keeps them at 8":
     "int4 会把注意力层和共享专家也量化为 4 位；int4-experts 可使其保持 8 位",
@@ -182,8 +182,8 @@ export const SENTENCES = {
   "perhaps several terms, a remark or a heading": "可能是多个词、备注或标题",
   "this looks like a regular expression": "这像是正则表达式",
   "a kind of personal number below the heading": "个人号码类型写在了标题行之下",
-  "only its own letters and digits are matched; to find personal numbers, name them in a heading, such as `[personal] mask mobile-number`":
-    "只会按其中的文字和数字原样匹配。如需识别个人号码，请在标题行中指定，例如 [personal] mask mobile-number",
+  "write out the terms, or name personal numbers in a heading, such as `[personal] mask mobile-number`":
+    "请逐个写出各词。如需识别个人号码，请在标题行中指定，例如 [personal] mask mobile-number",
   "this looks like a regular expression, which a list cannot have; {0}": "词表不支持正则表达式；{*0}",
   "write `[NAME] VERDICT`, optionally followed by `input` or `output`, and by any of {0}":
     "标题行应写作“[名称] 处置方式”，其后可加 input 或 output，以及{0}中的任意几项",
@@ -191,9 +191,15 @@ export const SENTENCES = {
   "it is left out; if it belongs to a term, put that in double quotes":
     "已略过。如果它是词的一部分，请给整个词加双引号",
   "each part is a term; to keep a phrase whole, put it in double quotes": "已拆分为多个词。如需整体匹配，请加双引号",
-  "only column {0} is read; put any other term on its own line": "只读取第 {0} 列，其他词请单独成行",
-  "it matches only as a whole; put each term on its own line, or the phrase in double quotes":
-    "只会整体匹配。请每行写一个词，或给短语加双引号",
+  "keep only the terms, each on its own line": "请只保留敏感词，每行一个",
+  "it is allowed only as a whole": "只有整体出现时才会放行",
+  "put each term on its own line, or the phrase in double quotes": "请每行写一个词，或给短语加双引号",
+  "the recording contains a term that this project's word list blocks (category {0})":
+    "录音中含有本项目词表拦截的内容（类别 {0}）",
+  "the file was not read, because this server cannot confine its parser with {0}; an operator must enable that, or set reader.allow_unconfined (docs/documents.md)":
+    "本服务器无法用 {0} 隔离解析进程，因此未读取该文件。请运维人员启用该功能，或设置 reader.allow_unconfined（见 docs/documents.md）",
+  "the operation `files`, which the tokens of an upload need in a project with a word list":
+    "“文件”操作（在设有词表的项目中，获取已上传文件的 token 需要该权限）",
   "terms need a heading, such as `[secrets] block`": "词的前面须有标题行，例如 [secrets] block",
   "a term needs a letter or a digit; symbols are ignored": "词须包含文字或数字，符号不参与匹配",
   "a term is limited to {0} letters; put each on its own line": "每个词最多 {0} 个字，请每行写一个词",

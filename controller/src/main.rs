@@ -99,6 +99,9 @@ fn run(arguments: &ControllerArgs) -> anyhow::Result<()> {
         .transpose()?;
     izar_migration::ensure_migrated(&RaftOptions::new(&config), &arguments.config)?;
     logging::init_daemon(config.log.level.as_deref());
+    if config.reader.allow_unconfined {
+        reader::allow_unconfined();
+    }
     raise_open_files(config.limits.connections as u64)?;
     let threads = std::thread::available_parallelism()
         .map_or(1, |cores| (cores.get() / 2).clamp(1, MAX_RUNTIME_THREADS));

@@ -51,7 +51,7 @@ class Workers(Case):
         """Serves one model as `cpu` and as `card`. Returns the status of the card's worker."""
         self.cluster = self.enterContext(dev("--model", "echo", **variables))
         self.cluster.izar("models", "import", GOLDEN / "llama", "--name", "cpu")
-        self.cluster.izar("models", "deploy", "cpu", *SMALL)
+        self.cluster.izar("models", "deploy", "cpu", *SMALL, "--device", "cpu")
         self.cluster.izar("models", "deploy", "cpu", *SMALL, "--name", "card", "--device", "cuda:0", *options)
         self.cluster.worker("cpu", "ready")
         return self.cluster.worker("card", "ready", "backoff")

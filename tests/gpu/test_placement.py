@@ -51,10 +51,7 @@ class Placement(unittest.TestCase):
                 cluster.client.completions.create(model="tiny", prompt=[5], max_tokens=4, temperature=0).choices[0].text
             )
 
-        [warning] = cluster.izar("models", "deploy", "tiny", "--dry-run")["warnings"]
-        self.assertIn("add `--device cuda --quant native --split 1", warning)
-
-        deployed = cluster.izar("models", "deploy", "tiny", "--device", "cuda", "--replicas", "4", "--wait", *SMALL)
+        deployed = cluster.izar("models", "deploy", "tiny", "--replicas", "4", "--wait", *SMALL)
         self.assertEqual((deployed["quant"], cards(), computing()), ("native", [0, 1, 2, 3], {0, 1, 2, 3}))
         expected = answer()
         planned = cluster.izar("models", "plan", "tiny", *SMALL)["servers"][0]["layouts"][0]

@@ -75,6 +75,19 @@ class Documents(Life):
         api.files.delete(new.id)
         self.assertEqual(found(api, store, "dose"), [])
         self.assertRaises(openai.NotFoundError, api.responses.retrieve, cited.id)
+        self.assertRaises(openai.NotFoundError, api.files.content, old.id)
+
+    def test_removing_a_document_erases_its_earlier_versions_unless_another_base_has_them(self):
+        api, (store, other) = self.api, (self.api.vector_stores.create() for _ in range(2))
+        first = add(api, store, ("first.md", b"The dose is 50 mg."))
+        api.vector_stores.files.create_and_poll(first.id, vector_store_id=other.id)
+        second = replace(api, store, first, "second.md", b"The dose is 15 mg.")
+        third = replace(api, store, second, "third.md", b"The dose is 5 mg.")
+
+        api.vector_stores.files.delete(third.id, vector_store_id=store.id)
+        self.assertRaises(openai.NotFoundError, api.files.content, second.id)
+        self.assertEqual(api.files.content(third.id).read(), b"The dose is 5 mg.")
+        self.assertEqual((found(api, store, "dose"), found(api, other, "dose")), ([], ["first.md"]))
 
     def test_the_command_line_replaces_relabels_and_erases_every_version(self):
         self.command("knowledge", "create", "ward")
@@ -94,7 +107,7 @@ class Documents(Life):
         self.assertNotIn("final.md", self.command("knowledge", "search", "ward", "take", "--where", "patient!=2"))
         again = ("knowledge", "add", "ward", self.folder / "final.md", "--replace", "--expires-after")
         self.command(*again, "90", status=2)
-        self.assertRegex(self.command(*again, "90d"), "(?s)replaced .*expires 20.*does not expire")
+        self.assertRegex(self.command(*again, "90d"), "(?s)replaced .*expires 20")
 
         self.command("knowledge", "remove", "ward", "--where", "patient=1", status=1)
         self.command("knowledge", "remove", "ward", "--where", "patient=2")

@@ -11,7 +11,7 @@ from test_images import Sighted
 
 SCOPES = "chat completions embeddings models usage files search audio tuning documents".split()
 CURRENT = ("listed", "withdrawn", "replaced")
-FORMER = ("removed", "base deleted", "successor deleted")
+FORMER = ("removed", "base deleted")
 SECRET = "We go up to 3.1."
 # Any file whose name ends in `.txt` can be added to a knowledge base, even if it then fails there.
 CONTENTS = {"fine-tune": json.dumps({"text": SECRET}).encode(), "batch": lines([chat()]).encode(), "vision": noise(1)}
@@ -83,11 +83,9 @@ class FileAccess(Sighted):
                 self.api.post(f"/vector_stores/{store}/files/{file}/withdraw", cast_to=object)
             if state == "removed":
                 self.api.vector_stores.files.delete(file, vector_store_id=store)
-            if state in ("replaced", "successor deleted"):
+            if state == "replaced":
                 successor = self.upload("fine-tune")
                 self.add(store, successor, replaces=file)
-                if state == "successor deleted":
-                    self.api.files.delete(successor)
         if state == "base deleted":
             self.api.vector_stores.delete(store)
         return files

@@ -6,15 +6,18 @@ import os
 import random
 import re
 import shutil
+import struct
 import subprocess
 import unittest
+import zlib
 from urllib.parse import quote
 
+import drawn
 import hosted
 import openai
 import test_guard_services as guards
 import test_routes as routes
-from cluster import IZAR
+from cluster import IZAR, ROOT
 from planted import NAMES, Planter, identity, readable
 from test_routes import said
 
@@ -77,7 +80,7 @@ class Gate(routes.Hosting):
         (cls.folder / "guard.secret").write_text("own-secret")
         settings = f'[guards.names]\nurl = "http://127.0.0.1:{cls.guard.port}"\ntimeout_ms = 60000\n'
         settings += f'api_key_file = "{cls.folder}/guard.secret"\n'
-        cls.reconfigure(0, lambda text: text + cls.provider.settings("far") + settings)
+        cls.reconfigure(0, lambda text: text + cls.provider.settings("far") + "images = true\n" + settings)
         cls.izar("routes set far far/deepseek-flash")
 
     def setUp(self):
@@ -494,6 +497,8 @@ class Gate(routes.Hosting):
         expected, deep = self.sent(), "李四"
         for _ in range(12):
             deep = quote(deep)
+        self.assert_refused(self.ask("far", deep), 400, "layers of escapes")
+        self.allow("--documents --real-numbers")
         self.answerer("far", deep)
 
         for begin in (self.set_guard, lambda: self.set_list("[secret] block\nmerger")):
@@ -506,16 +511,70 @@ class Gate(routes.Hosting):
                 answer = self.ask(model, messages=[*said(deep), *said("And?")])
                 self.assertEqual(answer.headers["x-izar-omitted"], "messages=content_filter")
 
-    def test_commands_and_the_doctor_say_when_text_leaves_unmasked(self):
-        def warns(words):
-            line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()]
-            done = subprocess.run(line, capture_output=True, text=True, check=False)
-            return bool(re.search(f"project {self.project} sends .* to far unmasked", done.stdout + done.stderr))
+    def test_a_provider_gets_placeholders_for_numbers_unless_an_administrator_says_otherwise(self):
+        self.provider.script = repeats
+        text = f"Call {MOBILE}, or write to li@example.com."
+        for words in (None, f"[p] flag {KINDS}", "[p] mask\nAnn\n[q] block bank-card"):
+            if words:
+                self.set_list(words)
+            answer = self.ask("far", text)
+            self.assertEqual(answer.json()["choices"][0]["message"]["content"], text)
+            self.assertRegex(self.sent()["messages"][-1]["content"], f"^Call {PLACEHOLDER}, or write to {PLACEHOLDER}")
+            self.assertIn(("provider:numbers", 2), self.hits(answer))
 
-        allow = f"providers allow far {self.project}"
-        self.assertEqual([warns(allow), warns("doctor")], [True, True])
-        for words in (f"[p] flag {KINDS}", f"[p] mask output {KINDS}", "[p] mask\nAnn"):
-            self.set_list(words)
-            self.assertTrue(warns(allow), words)
-        self.set_list(f"[p] pseudonymize {KINDS}")
-        self.assertEqual([warns(allow), warns("doctor"), warns(f"filters remove {self.project}")], [False, False, True])
+        doctor = [IZAR, "--socket", self.config(0).with_name("admin.sock"), "doctor"]
+        finding = f"project {self.project} sends far the personal numbers"
+        self.assertNotIn(finding, subprocess.run(doctor, capture_output=True, text=True, check=False).stdout)
+        self.allow("--real-numbers")
+        self.ask("far", text + " Ann")
+        self.assertEqual(self.sent()["messages"], said(text + " ***"))
+        self.assertIn(finding, subprocess.run(doctor, capture_output=True, text=True, check=False).stdout)
+
+    def test_no_value_leaves_after_a_colour_code_or_in_a_pattern(self):
+        self.provider.script = repeats
+        self.set_list("[names] pseudonymize\nAnn Lee")
+        for text in ("Holder: \x1b[31mAnn Lee\x1b[0m", rf"grep -E '^{MOBILE}$|^Ann\s+Lee$'"):
+            self.assertEqual(self.ask("far", text).json()["choices"][0]["message"]["content"], text)
+            self.assertNotRegex(json.dumps(self.sent()), f"Ann|Lee|{MOBILE}")
+
+    def test_an_image_leaves_without_its_metadata(self):
+        note = f"patient {MOBILE}".encode()
+        png = drawn.noise(1)
+        text_chunk = b"tEXtComment\0" + note
+        chunk = struct.pack(">I", len(text_chunk) - 4) + text_chunk + struct.pack(">I", zlib.crc32(text_chunk))
+        jpeg = (ROOT / "tests/golden/image_files/RGB.jpg").read_bytes()
+        comment = b"\xff\xfe" + struct.pack(">H", len(note) + 2) + note
+
+        def leaves_as(file):
+            self.assertEqual(self.ask("far", messages=[drawn.user("What is it?", file)]).status_code, 200)
+            return base64.b64decode(re.search(r'base64,([^"]+)', json.dumps(self.sent()))[1])
+
+        for plain, noted in ((png, png[:33] + chunk + png[33:] + note), (jpeg, jpeg[:2] + comment + jpeg[2:] + note)):
+            sent = leaves_as(noted)
+            self.assertEqual((sent[:3], sent, note in sent), (plain[:3], leaves_as(plain), False))
+        self.assertNotEqual(leaves_as(drawn.noise(2)), leaves_as(png))
+        self.assert_refused(self.ask("far", messages=[drawn.user("What is it?", png[:99])]), 400, "damaged")
+
+    def test_only_a_key_for_originals_gets_unmasked_passages_or_the_tokens_of_an_upload(self):
+        store = self.api.vector_stores.create(extra_body={"model": "echo"}).id
+        file = (f"{MOBILE}.txt", f"The loan of 张三 is overdue; call {MOBILE}.".encode())
+        stored = self.api.vector_stores.files.upload_and_poll(vector_store_id=store, file=file, poll_interval_ms=20)
+        attributes = {"tel": int(MOBILE), "note": MOBILE, MOBILE: True, "bed": 5}
+        self.api.vector_stores.files.update(stored.id, vector_store_id=store, attributes=attributes)
+        upload = self.api.files.create(file=file, purpose="user_data").id
+        self.set_list("[p] mask mobile-number")
+        self.set_guard()
+
+        def client(operations):
+            return self.openai(self.izar(f"keys create --project {self.project} --operations {operations}"))
+
+        [hit] = client("search").vector_stores.search(store, query="loan")
+        self.assertEqual(hit.content[0].text, "The loan of 某人 is overdue; call ***********.")
+        self.assertEqual((MOBILE in hit.to_json(), hit.attributes["bed"]), (False, 5))
+        [hit] = client("search,documents").vector_stores.search(store, query="loan")
+        self.assertEqual(hit.content[0].text, file[1].decode())
+
+        body = {"model": "echo", "messages": said([{"type": "file", "file": {"file_id": upload}}])}
+        for operations, status in (("models,chat", 403), ("models,files", 200)):
+            answer = self.http.post(self.endpoints[0] + "/tokenize", json=body, headers=client(operations).auth_headers)
+            self.assertEqual(answer.status_code, status, answer.text)

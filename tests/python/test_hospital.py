@@ -196,6 +196,22 @@ class Hospital(Cluster):
         self.assertIn("use WAV", self.refusal(transcribe, model=SPEECH, file=EXAMPLES / "pharmacy.pdf"))
         self.assertIn(f"use {SPEECH}", self.refusal(transcribe, model=CHAT, file=recording))
 
+    def test_a_transcript_passes_the_word_list(self):
+        self.izar("projects create listed")
+        client = self.openai(self.izar("keys create --project listed"), max_retries=5)
+        request = {"model": SPEECH, "file": EXAMPLES / "night-report.mp3", "response_format": "verbose_json"}
+        first = json.loads((ROOT / "tests/golden/speech/night-report.json").read_text())["segments"][0]["text"]
+        word = max(filter(str.isalpha, first.split()), key=len)
+
+        def transcribe(verdict):
+            (self.folder / "words").write_text(f"[secret] {verdict}\n{word}\n")
+            self.izar(f"filters set listed {self.folder}/words")
+            return client.audio.transcriptions.create(**request)
+
+        masked = transcribe("mask").segments[0]
+        self.assertEqual((masked.text, masked.tokens), (first.replace(word, "*" * len(word)), []))
+        self.assertIn("the recording contains a term", self.refusal(transcribe, "block"))
+
     def test_the_language_auto_is_detected(self):
         transcribe = self.openai(max_retries=5).audio.transcriptions.create
         request = {"model": SPEECH, "file": EXAMPLES / "night-report.mp3", "response_format": "verbose_json"}

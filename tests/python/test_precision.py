@@ -99,7 +99,7 @@ class Rescaled(Deployments):
         self.assertRaises(openai.APIError, self.scores)
         until(lambda: "no valid number; deploy it with --cache-type f32" in self.logs())
 
-    def test_a_lost_matrix_is_named_with_a_format_that_keeps_it(self):
+    def test_a_format_that_loses_a_matrix_is_refused_and_the_named_one_keeps_it(self):
         last = golden("deepseek-v3").config["n_routed_experts"] - 1
         for family, powers, options, matrix in (
             ("llama", {"up_proj": 20, "down_proj": -20}, "", "down_proj"),
@@ -114,10 +114,9 @@ class Rescaled(Deployments):
         ):
             with self.subTest(matrix):
                 model = self.add(rescaled(family, powers))
-                warning = rf"warning: rounding to int\d changes the results of \S+{matrix} by .* with (--quant \w+)"
-                self.assertRegex(said := self.deploy(model, options), warning)
-                until(lambda: "may answer worse" in self.logs())
-                self.assertNotIn("warning", self.deploy(model, re.search(warning, said)[1]))
+                refusal = rf"rounding to int\d changes the results of \S+{matrix} by .* with (--quant \w+)"
+                self.assertRegex(said := self.deploy(model, options, status=1), refusal)
+                self.assertNotIn("warning", self.deploy(model, re.search(refusal, said)[1]))
 
     def test_columns_that_training_has_left_unused_cause_no_warning(self):
         model = rescaled("llama", {"gate_proj|up_proj|down_proj": -self.OUTLIER})

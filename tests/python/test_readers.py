@@ -6,6 +6,7 @@ import pathlib
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import unittest
 
@@ -72,6 +73,23 @@ class WithoutCluster(unittest.TestCase):
             read = self.read(file)
             self.assertEqual(read.stdout.strip(), "visible", (file.name, read.stderr))
         self.assertRaises(BlockingIOError, server.accept)
+
+
+class WithoutSeccomp(unittest.TestCase):
+    def run_program(self, *line: object) -> subprocess.CompletedProcess[str]:
+        words = [sys.executable, ROOT / "tests/python/without_seccomp.py", *line]
+        return subprocess.run(list(map(str, words)), capture_output=True, text=True, check=False)
+
+    def test_a_document_is_read_only_with_consent(self) -> None:
+        read = (IZAR, "knowledge", "read", ROOT / "docs/examples/discharge-4711.docx")
+        refused = self.run_program(*read)
+        self.assertEqual((refused.returncode, refused.stdout), (1, ""))
+        self.assertIn("cannot confine the parser with seccomp", refused.stderr)
+        self.assertIn("platelets", self.run_program(*read, "--allow-unconfined").stdout)
+
+    def test_ansible_s_probe_notices(self) -> None:
+        probe = self.run_program(sys.executable, ROOT / "ansible/roles/controller/files/sandbox.py")
+        self.assertIn("seccomp", probe.stdout.split(), probe.stderr)
 
 
 class InCluster(Cluster):

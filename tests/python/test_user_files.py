@@ -56,9 +56,9 @@ class UserFiles(Cluster):
         corrected = self.knowledge("replace", "doses", "renamed.md", self.folder / "new.md")
         self.assertIn("new.md is a duplicate of new.md (file", corrected.stderr)
 
-    def test_a_typed_word_list_blocks_its_terms_and_its_doubtful_lines_are_named(self):
-        typed = "【机密】 block\r\n并购方案，夜莺计划 # 新增\r\n内幕 老鼠仓\r\n"
-        strict = "[机密] block\n并购方案\n夜莺计划\n内幕 老鼠仓\n"
+    def test_a_typed_word_list_blocks_its_terms_and_its_doubtful_lines_are_refused(self):
+        typed = "【机密】 block\r\n并购方案，夜莺计划 # 新增\r\n\"内幕 老鼠仓\"\r\n"
+        strict = "[机密] block\n并购方案\n夜莺计划\n\"内幕 老鼠仓\"\n"
         file = self.folder / "words.txt"
         self.addCleanup(self.izar, "filters remove default")
         file.write_bytes(typed.encode("gbk"))
@@ -74,12 +74,16 @@ class UserFiles(Cluster):
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
         with httpx.Client(transport=transport, timeout=HANG_LIMIT_S) as admin:
             answer = admin.put("http://localhost/v1/filters/default", json={"text": typed}).json()
+            refused = admin.put("http://localhost/v1/filters/default", json={"text": strict.replace('"', "")})
+        self.assertEqual((refused.status_code, "line 4: perhaps several terms" in refused.text), (400, True))
         self.assertIn("line 1: a heading", answer["warnings"][0])
         with self.assertRaisesRegex(openai.BadRequestError, "机密"):
             self.openai().completions.create(model="echo", prompt="请介绍夜莺计划")
-        findings = self.run_izar("doctor").stdout
-        self.assertIn("line 4: perhaps several terms", findings)
-        self.assertNotIn("老鼠仓", findings)
+        for line in ("Ann Lee, Bob Ray", r"1[3-9]\d{9}", "mobile-number", "Ann Lee\tBob Ray\nCy Wu\tDee Li"):
+            file.write_text(f"[customers] mask\n{line}\n")
+            self.assertRegex(self.fails(f"filters set default {file}"), r"not a valid word list:\s+lines? 2")
+        self.assertEqual(self.izar("filters show default")["text"], strict)
+        self.assertNotIn("doubtful", self.run_izar("doctor").stdout)
 
     def test_every_form_of_a_training_file_trains_the_same_tokens(self):
         self.izar(f"models import {ROOT}/tests/golden/llama --name tiny")

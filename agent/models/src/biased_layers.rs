@@ -3,7 +3,8 @@
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::{DeviceOps, GqaShape, LayerNorm, Linear, PackedWeightFormat, WeightRow};
 
-use super::{Error, quant_loss};
+use super::Error;
+use super::quant_loss::QuantLossCheck;
 
 /// Loads the linear layers and layer norms of BERT and Whisper from a checkpoint.
 pub struct BertWhisperLayerLoader<'a> {
@@ -12,6 +13,7 @@ pub struct BertWhisperLayerLoader<'a> {
     /// What the names of all tensors begin with.
     pub prefix: &'static str,
     pub format: PackedWeightFormat,
+    pub limits_rounding_loss: bool,
     /// See [`DeviceOps::linear`].
     pub activation_terms: usize,
     pub hidden_size: usize,
@@ -45,18 +47,17 @@ impl BertWhisperLayerLoader<'_> {
         outputs: usize,
         inputs: usize,
     ) -> Result<Linear, Error> {
+        let loss_check = QuantLossCheck {
+            ops: self.ops,
+            format: self.format,
+            is_enforced: self.limits_rounding_loss,
+        };
         let mut weights = Vec::new();
         let mut bias = Vec::new();
         for part in parts {
             let name = format!("{prefix}{part}");
             let part_weights = self.read_f32(&format!("{name}.weight"), &[outputs, inputs])?;
-            quant_loss::check_with_uniform_inputs(
-                self.ops,
-                &name,
-                self.format,
-                &part_weights,
-                inputs,
-            );
+            loss_check.check_with_uniform_inputs(&name, &part_weights, inputs)?;
             weights.extend(part_weights);
             bias.extend(match *part {
                 "k_proj" => vec![0.0; outputs],

@@ -64,6 +64,8 @@ pub fn load(
     kv_blocks: usize,
 ) -> Result<LoadedModel, Error> {
     let mut engine = draft_options(engine);
+    // The target model verifies every token, so a poor draft changes no answer.
+    engine.limits_rounding_loss = false;
     let cache_sizing = read_footprint(draft)?.kv_cache(&engine);
     engine.cache_bytes = cache_sizing.bytes_for((kv_blocks * BLOCK_TOKENS) as u64);
     let options = ModelOptions::from_engine_options(&engine)?;

@@ -23,8 +23,9 @@ use izar_sizing::WeightStoragePolicy;
 use rayon::prelude::*;
 
 use super::importance::MatrixKey;
+use super::quant_loss::QuantLossCheck;
 use super::tensor_parallel::{TensorParallelGroup, channel_range};
-use super::{Error, ModelOptions, quant_loss};
+use super::{Error, ModelOptions};
 use deferred::DeferredEmbedding;
 pub use deferred::DeferredLoader;
 pub(crate) use deferred::{InputSquares, zero_linear};
@@ -269,7 +270,7 @@ impl LayerLoader<'_> {
         Some(all[inputs.range.clone()].to_vec())
     }
 
-    /// Warns if quantization to `format` loses much of the matrix `name`, of which `weights` are some rows, with
+    /// Checks whether quantization to `format` loses much of the matrix `name`, of which `weights` are some rows, with
     /// this shard of their `inputs` and its `importance`.
     pub(crate) fn check_quantization_loss(
         &self,
@@ -278,16 +279,19 @@ impl LayerLoader<'_> {
         weights: &[f32],
         inputs: &AxisShard,
         importance: Option<&[f32]>,
-    ) {
+    ) -> Result<(), Error> {
         // A calibration stores nothing.
         if self.deferred.is_some() {
-            return;
+            return Ok(());
         }
         let magnitudes = || self.input_magnitudes(name, inputs);
         let width = inputs.range.len();
-        quant_loss::check(
-            &self.ops, name, format, weights, width, importance, magnitudes,
-        );
+        let loss_check = QuantLossCheck {
+            ops: &self.ops,
+            format,
+            is_enforced: self.options.limits_rounding_loss,
+        };
+        loss_check.check(name, weights, width, importance, magnitudes)
     }
 
     /// Creates the runner of the model's steps, which may capture CUDA graphs.

@@ -232,6 +232,8 @@ pub struct ModelOptions {
     /// Weights the rounding to four bits. It must be a result of [`calibration::run`] for this very checkpoint, so a
     /// draft model does not share it. `None` rounds as if all inputs mattered equally.
     pub importance: Option<Arc<ImportanceMatrix>>,
+    /// Whether loading fails if rounding loses too much of a matrix. Otherwise it warns.
+    pub limits_rounding_loss: bool,
     /// On a GPU: whether tensor cores are used, which round activations to 16 bits.
     pub uses_tensor_cores: bool,
     /// On a GPU: whether small steps are replayed as CUDA graphs.
@@ -271,6 +273,7 @@ impl Default for ModelOptions {
             keeps_native_format: false,
             int4_experts: false,
             importance: None,
+            limits_rounding_loss: false,
             uses_tensor_cores: false,
             uses_cuda_graphs: true,
             graph_all_reduce_bytes: 0,
@@ -306,6 +309,7 @@ impl ModelOptions {
             keeps_native_format: options.quant == WeightQuantization::Native,
             int4_experts: options.quant == WeightQuantization::Int4Experts,
             importance: None,
+            limits_rounding_loss: options.limits_rounding_loss,
             uses_tensor_cores: options.device != ComputeDevice::Cpu
                 && options.kernels == KernelBackend::Auto
                 && options.quant != WeightQuantization::F32,
@@ -401,6 +405,8 @@ pub enum Error {
     },
     #[error("the model's results are not finite, so it cannot answer: {0}")]
     NotFinite(&'static str),
+    #[error("{0}")]
+    RoundingLoss(String),
     #[error("draft model {0}")]
     DraftModel(String, #[source] Box<Error>),
     #[error("calibration: {0}")]

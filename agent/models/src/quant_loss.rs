@@ -1,4 +1,4 @@
-//! Warns when quantization to the deployment's format loses much of a matrix.
+//! Refuses a format whose quantization loses much of a matrix. A deployment without `limits_rounding_loss` gets a warning.
 //!
 //! Scales are f16, so very small weights vanish. And neighbouring columns share a scale, so a column vanishes beside
 //! much larger ones. That matters if its input is as much larger, but not if training has left it unused. So the *loss*
@@ -13,6 +13,8 @@ use izar_kernels::cpu::pool;
 use izar_kernels::startup::{self, ModelStartupEvent};
 use izar_kernels::{DeviceOps, PackedWeightFormat, WeightRow, dry_run};
 
+use crate::Error;
+
 /// The rows of a matrix from which its loss is estimated.
 const QUANT_LOSS_SAMPLE_ROWS: usize = 32;
 
@@ -22,15 +24,24 @@ const QUANT_LOSS_ROW_STRIDE: usize = 1_000_003;
 /// The columns that one task checks. They are whole blocks in every format.
 const QUANT_LOSS_COLUMNS_PER_TASK: usize = 384;
 
-/// The largest losses without a warning. An ordinary matrix loses 0.6% in int8, and 8% in int4;
+/// The largest losses that are accepted. An ordinary matrix loses 0.6% in int8, and 8% in int4;
 /// the worst of SmolLM2-135M loses three times as much.
-const QUANT_LOSS_WARNING_THRESHOLD: f64 = 0.04;
-const INT4_LOSS_WARNING_THRESHOLD: f64 = 0.35;
+const MAX_QUANT_LOSS: f64 = 0.04;
+const MAX_INT4_LOSS: f64 = 0.35;
 
 /// The most warnings of a process. A large model has tens of thousands of matrices.
 const MAX_QUANT_WARNINGS: usize = 8;
 
 static QUANT_WARNING_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// Checks the matrices that are rounded to one format.
+#[derive(Clone, Copy)]
+pub(crate) struct QuantLossCheck<'a> {
+    pub ops: &'a DeviceOps,
+    pub format: PackedWeightFormat,
+    /// Whether too large a loss is an error, or only a warning.
+    pub is_enforced: bool,
+}
 
 /// Some rows of a matrix.
 struct SampledWeightRows<'a> {
@@ -41,61 +52,69 @@ struct SampledWeightRows<'a> {
     importance: Option<&'a [f32]>,
 }
 
-/// Checks `weights`, `[outputs, inputs]`. Without an `importance`, `input_magnitudes` is called if they could
-/// matter. Without those, all columns count as equally important.
-pub(crate) fn check(
-    ops: &DeviceOps,
-    name: &str,
-    format: PackedWeightFormat,
-    weights: &[f32],
-    inputs: usize,
-    importance: Option<&[f32]>,
-    input_magnitudes: impl FnOnce() -> Option<Vec<f32>>,
-) {
-    let is_exact = format == PackedWeightFormat::F32 || weights.is_empty();
-    if is_exact || dry_run::is_on() || QUANT_WARNING_COUNT.load(Relaxed) >= MAX_QUANT_WARNINGS {
-        return;
+impl QuantLossCheck<'_> {
+    /// Checks `weights`, `[outputs, inputs]`. Without an `importance`, `input_magnitudes` is called if they could
+    /// matter. Without those, all columns count as equally important.
+    pub fn check(
+        self,
+        name: &str,
+        weights: &[f32],
+        inputs: usize,
+        importance: Option<&[f32]>,
+        input_magnitudes: impl FnOnce() -> Option<Vec<f32>>,
+    ) -> Result<(), Error> {
+        let format = self.format;
+        let is_exact = format == PackedWeightFormat::F32 || weights.is_empty();
+        let has_warned_enough =
+            !self.is_enforced && QUANT_WARNING_COUNT.load(Relaxed) >= MAX_QUANT_WARNINGS;
+        if is_exact || dry_run::is_on() || has_warned_enough {
+            return Ok(());
+        }
+        let sample = SampledWeightRows::from_matrix(weights, inputs, importance);
+        let magnitudes: Option<Vec<f32>> = match importance {
+            Some(mean_squares) => Some(mean_squares.iter().map(|x| x.sqrt()).collect()),
+            None if sample.excessive_loss(format, None).is_none() => return Ok(()),
+            None => input_magnitudes(),
+        };
+        let loss_in = |format| sample.excessive_loss(format, magnitudes.as_deref());
+        let Some(loss) = loss_in(format) else {
+            return Ok(());
+        };
+
+        let remedy = match (
+            loss_in(PackedWeightFormat::Int8),
+            loss_in(PackedWeightFormat::F16),
+        ) {
+            (None, _) if format == PackedWeightFormat::Int4 => "int8",
+            _ if self.ops.has_gpu() && format != PackedWeightFormat::F16 => "native",
+            (_, None) => "f16",
+            (_, Some(_)) => "f32",
+        };
+        let format = format!("{format:?}").to_lowercase();
+        let reason = format!(
+            "rounding to {format} changes the results of {name} by about {:.0}%: deploy with --quant {remedy}",
+            100.0 * loss
+        );
+        if self.is_enforced {
+            return Err(Error::RoundingLoss(reason));
+        }
+        QUANT_WARNING_COUNT.fetch_add(1, Relaxed);
+        startup::report(ModelStartupEvent::Warning(reason));
+        Ok(())
     }
-    let sample = SampledWeightRows::from_matrix(weights, inputs, importance);
-    let magnitudes: Option<Vec<f32>> = match importance {
-        Some(mean_squares) => Some(mean_squares.iter().map(|x| x.sqrt()).collect()),
-        None if sample.excessive_loss(format, None).is_none() => return,
-        None => input_magnitudes(),
-    };
-    let loss_in = |format| sample.excessive_loss(format, magnitudes.as_deref());
-    let Some(loss) = loss_in(format) else { return };
 
-    let remedy = match (
-        loss_in(PackedWeightFormat::Int8),
-        loss_in(PackedWeightFormat::F16),
-    ) {
-        (None, _) if format == PackedWeightFormat::Int4 => "int8",
-        _ if ops.has_gpu() && format != PackedWeightFormat::F16 => "native",
-        (_, None) => "f16",
-        (_, Some(_)) => "f32",
-    };
-    let format = format!("{format:?}").to_lowercase();
-    QUANT_WARNING_COUNT.fetch_add(1, Relaxed);
-    startup::report(ModelStartupEvent::Warning(format!(
-        "rounding to {format} changes the results of {name} by about {:.0}%: deploy with --quant {remedy}",
-        100.0 * loss
-    )));
+    /// Like [`Self::check`], for inputs that are taken to have equal magnitudes.
+    pub fn check_with_uniform_inputs(
+        self,
+        name: &str,
+        weights: &[f32],
+        inputs: usize,
+    ) -> Result<(), Error> {
+        self.check(name, weights, inputs, None, || Some(vec![1.0; inputs]))
+    }
 }
 
-/// Like [`check`], for inputs that are taken to have equal magnitudes.
-pub(crate) fn check_with_uniform_inputs(
-    ops: &DeviceOps,
-    name: &str,
-    format: PackedWeightFormat,
-    weights: &[f32],
-    inputs: usize,
-) {
-    check(ops, name, format, weights, inputs, None, || {
-        Some(vec![1.0; inputs])
-    });
-}
-
-/// The rows that [`check`] looks at in a matrix with this many `outputs`. It needs no others.
+/// The rows that [`QuantLossCheck::check`] looks at in a matrix with this many `outputs`. It needs no others.
 pub(crate) fn sampled_rows(outputs: usize) -> impl Iterator<Item = usize> {
     (0..QUANT_LOSS_SAMPLE_ROWS.min(outputs))
         .map(move |index| index * QUANT_LOSS_ROW_STRIDE % outputs)
@@ -133,9 +152,9 @@ impl<'a> SampledWeightRows<'a> {
         // An overflow gives NaN, which `min` replaces.
         let loss = f64::sqrt(squared_error / squared_total).min(1.0);
         let limit = if format == PackedWeightFormat::Int4 {
-            INT4_LOSS_WARNING_THRESHOLD
+            MAX_INT4_LOSS
         } else {
-            QUANT_LOSS_WARNING_THRESHOLD
+            MAX_QUANT_LOSS
         };
         (squared_total > 0.0 && loss > limit).then_some(loss)
     }

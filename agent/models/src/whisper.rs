@@ -135,6 +135,7 @@ impl WhisperModel {
             ops: &ops,
             prefix: "model.",
             format: options.weight_format,
+            limits_rounding_loss: options.limits_rounding_loss,
             activation_terms: 2,
             hidden_size,
             norm_epsilon: 1e-5,

@@ -60,6 +60,7 @@ impl BenchComputeArgs {
             cache_bytes: self.cache_mb << 20,
             split: self.split,
             is_calibrated: self.rounding == WeightRounding::Calibrated && quant.has_four_bits(),
+            limits_rounding_loss: false,
         }
     }
     /// The number of threads.

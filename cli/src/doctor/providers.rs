@@ -1,11 +1,10 @@
-//! Points out providers that nothing probes or that get plain HTTP, and projects that send text unmasked.
+//! Points out providers that nothing probes or that get plain HTTP, and projects that send them real personal numbers.
 //! A failing probe is among the controller's problems.
 
 use izar_admin_types::routes::ProviderView;
 use izar_client::admin::AdminClient;
 
 use super::DoctorFinding;
-use crate::providers::masking_gaps;
 
 const CHECK_NAME: &str = "providers";
 
@@ -38,23 +37,14 @@ pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
                 "give the server a certificate, and remove allow_http",
             ));
         }
-    }
-    findings.extend(check_masking(admin).await);
-    findings
-}
-
-async fn check_masking(admin: &AdminClient) -> Vec<DoctorFinding> {
-    let warning =
-        |found| DoctorFinding::warning(CHECK_NAME, found, masking_gaps::PII_MASKING_GAP_ADVICE);
-    match masking_gaps::find(admin, None).await {
-        Ok(found) => found.into_iter().map(warning).collect(),
-        Err(error) => {
-            let fix = "to check what leaves for providers, run this with the security role";
-            vec![DoctorFinding::warning(
-                CHECK_NAME,
-                format!("{error:#}"),
-                fix,
-            )]
+        for permission in provider.projects.iter().filter(|one| one.real_numbers) {
+            let project = &permission.project;
+            let found = format!(
+                "project {project} sends {name} the personal numbers that its word list does not hide"
+            );
+            let fix = "unless the provider must read them, run izar providers allow again without --real-numbers";
+            findings.push(DoctorFinding::warning(CHECK_NAME, found, fix));
         }
     }
+    findings
 }

@@ -36,6 +36,16 @@ fn evaluate(status: DocumentReaderStatus) -> DoctorFinding {
         (true, false) if !status.libreoffice => {
             DoctorFinding::ok(CHECK_NAME, format!("confined by seccomp; {office}"))
         }
+        (true, false) if !status.allow_unconfined => DoctorFinding::warning(
+            CHECK_NAME,
+            "confined by seccomp, but without Landlock, the files that need LibreOffice are refused",
+            LANDLOCK_FIX_HINT,
+        ),
+        (false, _) if !status.allow_unconfined => DoctorFinding::warning(
+            CHECK_NAME,
+            "without seccomp, documents, images and recordings are refused",
+            SECCOMP_FIX_HINT,
+        ),
         (true, false) => DoctorFinding::warning(
             CHECK_NAME,
             "confined by seccomp, but without Landlock, LibreOffice can open the controller's keys and data",
@@ -68,6 +78,7 @@ mod tests {
             evaluate(DocumentReaderStatus {
                 confinement,
                 libreoffice,
+                allow_unconfined: false,
             })
             .fix
             .is_some()

@@ -31,18 +31,42 @@ async fn find_ambiguous_lines(admin: &AdminClient) -> anyhow::Result<Vec<DoctorF
         let filter: ProjectWordList = admin
             .get(&format!("/v1/filters/{project}?stale=true"))
             .await?;
-        let ambiguities = word_list::normalize(&filter.text)
-            .describe_ambiguities()
-            .join("; ");
-        if !ambiguities.is_empty() {
-            let found = format!(
-                "project {project} has doubtful lines, each of which matches only as a whole: {ambiguities}"
-            );
-            let fix = format!(
-                "set it again and read the warnings: izar filters show {project} > list.txt && izar filters set {project} list.txt"
-            );
-            findings.push(DoctorFinding::warning(WORD_LIST_CHECK_NAME, found, fix));
-        }
+        findings.extend(check_list(&filter));
     }
     Ok(findings)
+}
+
+fn check_list(ProjectWordList { project, text, .. }: &ProjectWordList) -> Option<DoctorFinding> {
+    let ambiguities = word_list::normalize(text).describe_ambiguities().join("; ");
+    if ambiguities.is_empty() {
+        return None;
+    }
+    let found = format!(
+        "project {project} has doubtful lines, each of which matches only as a whole: {ambiguities}"
+    );
+    let fix = format!(
+        "save it with izar filters show {project} > list.txt, correct those lines, and run izar filters set {project} list.txt"
+    );
+    Some(DoctorFinding::warning(WORD_LIST_CHECK_NAME, found, fix))
+}
+
+#[cfg(test)]
+mod tests {
+    use izar_admin_types::filters::WordList;
+
+    use super::*;
+
+    #[test]
+    fn a_stored_list_with_a_doubtful_line_loads_and_is_named_without_its_terms() {
+        let stored = |text| ProjectWordList::new("desk".parse().unwrap(), text);
+        let doubtful = stored("[a] block\nmerger\nAnn Lee, Bob Ray\n");
+        WordList::parse(&doubtful.text).unwrap();
+        let finding = serde_json::json!(check_list(&doubtful)).to_string();
+        assert!(
+            finding.contains("line 3: perhaps several terms"),
+            "{finding}"
+        );
+        assert!(!finding.contains("Bob"), "{finding}");
+        assert!(check_list(&stored("[a] block\nmerger\n")).is_none());
+    }
 }

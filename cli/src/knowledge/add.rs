@@ -217,12 +217,6 @@ impl DocumentUploader<'_> {
             );
             eprintln!("izar: warning: {}", printable::line(&warning));
         }
-        if self.settings.lifetime_s.is_some() && old["expires_at"].is_null() {
-            eprintln!(
-                "izar: note: the file of the earlier version, {}, does not expire; `izar knowledge unused` will list it",
-                json_text(&old["id"])
-            );
-        }
         note_if_withdrawn(&document);
         Ok(("replaced", document))
     }

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use izar_documents::document::{DocumentContent, ScannedPagePolicy};
 use izar_documents::reader;
 use serde_json::Value;
@@ -49,9 +49,15 @@ async fn read_file(file: &Path) -> anyhow::Result<DocumentContent> {
         &file.to_string_lossy(),
         ScannedPagePolicy::Omit,
         &bytes,
-        |_| anyhow::Ok(()),
+        |_| Ok::<_, reader::Error>(()),
     )
     .await
+    .map_err(|error| match error {
+        reader::Error::Unconfined(restriction) => anyhow!(
+            "this machine cannot confine the parser with {restriction}; if you trust the file, add --allow-unconfined"
+        ),
+        other => other.into(),
+    })
 }
 
 fn format_content(content: &DocumentContent) -> String {

@@ -43,7 +43,7 @@ pub struct DeployArgs {
     #[arg(long)]
     max_context: Option<u32>,
     /// Device that runs the model: cpu, cuda (Izar chooses the GPUs), cuda:N for one GPU of
-    /// each server, or wgpu [default: cpu]
+    /// each server, or wgpu [default: cuda if free GPUs fit, else cpu]
     #[arg(long)]
     device: Option<ComputeDevice>,
     /// Weight format in memory: f32, f16, int16, int8, int4, int4-experts (int8, with routed experts in

@@ -64,8 +64,7 @@ impl PlannedPull {
             (None, Some(engine)) => Some(NodeId::new(engine.name.as_str())?),
         };
         let device = request.device.or(old.map(|old| old.device));
-        let device = device.unwrap_or(ComputeDevice::Cpu);
-        let kept = old.filter(|old| old.engine.is_none() && old.device == device);
+        let kept = old.filter(|old| old.engine.is_none() && Some(old.device) == device);
         request.fit.quant = request.fit.quant.or(kept.map(|old| old.quant));
 
         let pull_options = ModelPullOptions {
@@ -79,7 +78,7 @@ impl PlannedPull {
         let servers = hardware.usable_servers;
         // Nothing is known here about the other site's servers, or about memory behind Vulkan.
         let is_known =
-            !servers.is_empty() && request.is_at_all_sites && device != ComputeDevice::Wgpu;
+            !servers.is_empty() && request.is_at_all_sites && device != Some(ComputeDevice::Wgpu);
         let footprint = download.footprint();
         let mut estimate = footprint
             .filter(|_| is_known && external_engine.is_none())

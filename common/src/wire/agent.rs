@@ -252,6 +252,9 @@ pub struct EngineOptions {
     /// Whether rounding to four bits weights each input by its size on a calibration text. Only for language models
     /// with `int4` or `int4-experts`.
     pub is_calibrated: bool,
+    /// Whether a worker refuses to start if rounding loses too much of a matrix. Otherwise it warns, so that a
+    /// deployment from before feature level 6 keeps its answers. Never set for an external engine.
+    pub limits_rounding_loss: bool,
 }
 
 /// The size that `cache_bytes` 0 stands for: 512 MiB.
@@ -273,6 +276,7 @@ impl Default for EngineOptions {
             external: None,
             draft: None,
             is_calibrated: false,
+            limits_rounding_loss: false,
         }
     }
 }
@@ -346,6 +350,15 @@ impl EngineOptions {
     /// The revisions that a worker of `base_revision` loads: that one, and its draft model's.
     pub fn revisions(&self, base_revision: Hash) -> impl Iterator<Item = Hash> + use<> {
         std::iter::once(base_revision).chain(self.draft_model())
+    }
+
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        if self.limits_rounding_loss {
+            super::level::FEATURE_LEVEL_6
+        } else {
+            super::level::FEATURE_LEVEL_5
+        }
     }
 
     /// `is_calibrated`, in the operator's words.

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 pub struct DocumentReaderStatus {
     pub confinement: SandboxRestrictions,
     pub libreoffice: bool,
+    /// Whether files are parsed even if a restriction is missing. Otherwise they are refused.
+    #[serde(default)]
+    pub allow_unconfined: bool,
 }
 
 /// Which restrictions took effect.

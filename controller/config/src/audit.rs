@@ -52,6 +52,9 @@ impl AuditSettings {
             (90..=36_500).contains(&days),
             "audit.retention_days: {days} is not in 90..=36500"
         );
+        if let Some(syslog) = &self.syslog {
+            syslog.check()?;
+        }
         if let Some(name) = &self.user_header {
             ensure!(
                 name.parse::<http::HeaderName>().is_ok(),

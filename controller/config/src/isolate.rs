@@ -40,6 +40,7 @@ impl Config {
             raft: _,
             log: _,
             scrub: _,
+            reader: _,
             // Guards only give verdicts, which guarded projects need in a drill, too.
             guards: _,
         } = self;

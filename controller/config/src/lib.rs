@@ -25,6 +25,7 @@ pub mod partner;
 pub mod providers;
 pub mod quic;
 pub mod raft;
+pub mod reader;
 pub mod secrets;
 pub mod traces;
 
@@ -98,6 +99,8 @@ pub struct Config {
     /// The services that may guard projects, by name. Default: none.
     #[serde(default)]
     pub guards: BTreeMap<String, guards::Settings>,
+    #[serde(default)]
+    pub reader: reader::ReaderSettings,
     #[serde(default)]
     pub log: LogSettings,
     /// How stored files are checked in the background.

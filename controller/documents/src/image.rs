@@ -90,6 +90,18 @@ pub fn decode(file: &[u8]) -> Result<DecodedPicture, Error> {
     }
 }
 
+/// Writes the pixels of a file with one page to a new one, which has nothing else. Photos become a JPEG, because a PNG
+/// of them would exceed what providers accept.
+pub(crate) fn reencode(file: &[u8]) -> Result<Vec<u8>, Error> {
+    let picture = decode(file)?;
+    Ok(match ImageFormat::detect(file)? {
+        ImageFormat::Jpeg | ImageFormat::WebP => picture.to_jpeg(),
+        ImageFormat::Png | ImageFormat::Gif | ImageFormat::Bmp | ImageFormat::Tiff => {
+            picture.to_png()
+        }
+    })
+}
+
 /// Returns at least one. Only a TIFF has more.
 pub(crate) fn count_pages(file: &[u8]) -> Result<u32, Error> {
     match ImageFormat::detect(file)? {

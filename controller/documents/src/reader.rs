@@ -3,7 +3,7 @@
 //! The libraries for these formats are large, and a file can make one of them crash, loop, fill the
 //! memory or worse. Then only that process is affected, and it can reach neither files nor the network
 //! (`sandbox`). It gets the file through a pipe, so nothing touches a disk. Callers limit how many run at
-//! once.
+//! once. Where the sandbox cannot be set up, nothing is read without the operator's consent.
 
 mod libreoffice;
 mod lifetime;
@@ -15,6 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -41,6 +42,15 @@ const LIBREOFFICE_SCRATCH_ROOT: &str = "/dev/shm";
 /// The exit status of a process that refuses the file. Its output then says what is wrong.
 const FILE_REFUSED_EXIT_CODE: i32 = 3;
 
+/// The exit status of a process that could not be confined. Its output then says what is missing.
+const UNCONFINED_EXIT_CODE: i32 = 4;
+
+/// Tells a process that it may parse without its sandbox. It inherits no such variable.
+const ALLOW_UNCONFINED_ENV: &str = "IZAR_READER_ALLOW_UNCONFINED";
+
+/// The kernel that lacks a sandbox is that of the whole process, and so is the consent.
+static ALLOWS_UNCONFINED: AtomicBool = AtomicBool::new(false);
+
 /// The limits of a process. A PDF of a thousand pages needs a tenth of each.
 const MAX_READER_MEMORY_BYTES: u64 = 2 << 30;
 const MAX_READER_CPU_SECONDS: u64 = 300;
@@ -66,6 +76,10 @@ pub enum Error {
     Busy,
     #[error("cannot start a process to read the file: {0}")]
     Process(#[from] std::io::Error),
+    #[error(
+        "the file was not read, because this server cannot confine its parser with {0}; an operator must enable that, or set reader.allow_unconfined (docs/documents.md)"
+    )]
+    Unconfined(String),
 }
 
 /// What a reader process can do on this server, and what it is kept from doing.
@@ -73,6 +87,7 @@ pub enum Error {
 pub struct ReaderProcessCapabilities {
     pub sandbox: SandboxStatus,
     pub has_libreoffice: bool,
+    pub allows_unconfined: bool,
 }
 
 /// The argument of a process, as JSON.
@@ -82,6 +97,7 @@ enum ReaderProcessTask {
     Page(u32),
     Transcript,
     Image(ImageProcessor),
+    Pixels,
     Recording,
     Probe,
     /// Cleans up if the reader with this process id dies during a conversion.
@@ -106,6 +122,11 @@ impl Drop for KillProcessGroupOnDrop {
         // It fails if all have ended.
         let _ = killpg(self.0, Signal::SIGKILL);
     }
+}
+
+/// Lets this program read files even where the sandbox cannot be set up.
+pub fn allow_unconfined() {
+    ALLOWS_UNCONFINED.store(true, Relaxed);
 }
 
 /// Refuses a document whose start shows that it cannot be read. It is quick, and starts no process.
@@ -183,6 +204,20 @@ pub async fn decode_image<E: From<Error>>(
     Ok(parse_blocking(move || parse_image(output.into())).await?)
 }
 
+/// Returns a PNG or a JPEG with only the pixels of an image. `reserve` is called before memory is allocated for it.
+pub async fn reencode_image<E: From<Error>>(
+    file: &[u8],
+    reserve: impl FnMut(usize) -> Result<(), E>,
+) -> Result<Vec<u8>, E> {
+    let check = |file: &[u8]| {
+        crate::image::check_start(file).map_err(|error| Error::BadFile(error.to_string()))
+    };
+    check(file)?;
+    let encoded = run_process(ReaderProcessTask::Pixels, file, reserve).await?;
+    check(&encoded)?;
+    Ok(encoded)
+}
+
 /// Returns the samples of a recording: mono, 16 kHz, 16 bits, little-endian. `reserve` is called before memory is
 /// allocated for them.
 pub async fn decode_recording<E: From<Error>>(
@@ -199,6 +234,7 @@ pub async fn probe_capabilities() -> Result<ReaderProcessCapabilities, Error> {
     Ok(ReaderProcessCapabilities {
         sandbox: serde_json::from_slice(&json).map_err(std::io::Error::from)?,
         has_libreoffice: libreoffice::find_installation().is_some(),
+        allows_unconfined: ALLOWS_UNCONFINED.load(Relaxed),
     })
 }
 
@@ -228,6 +264,11 @@ async fn run_process<E: From<Error>>(
         .envs(
             std::env::vars_os()
                 .filter(|(name, _)| name == izar_common::priority::EQUAL_THREAD_PRIORITY_ENV),
+        )
+        .envs(
+            ALLOWS_UNCONFINED
+                .load(Relaxed)
+                .then_some((ALLOW_UNCONFINED_ENV, "1")),
         )
         .current_dir("/")
         .process_group(0)
@@ -262,6 +303,9 @@ async fn run_process<E: From<Error>>(
     match status.code() {
         Some(0) => Ok(output),
         Some(FILE_REFUSED_EXIT_CODE) => refuse(&String::from_utf8_lossy(&output)),
+        Some(UNCONFINED_EXIT_CODE) => {
+            Err(Error::Unconfined(String::from_utf8_lossy(&output).into_owned()).into())
+        }
         _ if hit_cpu_limit(status) => refuse(CPU_LIMIT_MESSAGE),
         _ => refuse("the file is damaged or too complex to read; save it again, or split it"),
     }

@@ -2,7 +2,8 @@
 //!
 //! The word filter reads only that strict form, and ignores punctuation inside a term. So it would take
 //! `a, b, c` for one term that never occurs. Lists are rewritten before they are stored, so these rules
-//! can change without changing what a stored list matches. Every guess is reported with its lines.
+//! can change without changing what a stored list matches. A guess that loses no term is reported with its lines. Any
+//! other line is *doubtful*, and a new list must not have one.
 
 mod line;
 #[cfg(test)]
@@ -33,14 +34,21 @@ enum WordListLineAmbiguity {
     Comment,
     Numbering,
     Separators,
-    /// The line is a row of a table. It holds the index of the column that has the terms.
-    Columns(usize),
+    /// The line is a row of a table, whose other words may be terms or labels.
+    Columns,
+    /// The line is an allowed phrase with separators. As a whole, it allows the least.
+    AllowedPhrase,
     /// The line may well be one term, and stays as it is.
     Phrase,
     Regex,
     /// The name of a kind of personal number. Here it is only a term, and finds no number.
     PiiKindName,
 }
+
+/// The doubtful lines of a new list, with their remedies. It quotes no term.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.join("\n"))]
+pub struct DoubtfulLines(Vec<String>);
 
 /// Why the file of a word list gives no text.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,8 +126,22 @@ pub fn normalize(original: &str) -> NormalizedWordList {
 }
 
 impl NormalizedWordList {
+    /// Refuses a list that might not protect what its author meant.
+    pub fn check_doubts(&self) -> Result<(), DoubtfulLines> {
+        let doubts = self.explain(WordListLineAmbiguity::is_doubtful);
+        if doubts.is_empty() {
+            Ok(())
+        } else {
+            Err(DoubtfulLines(doubts))
+        }
+    }
+
     /// Says what was guessed, for the person who sets the list. It quotes no term.
     pub fn warnings(&self) -> Vec<String> {
+        self.explain(|ambiguity| !ambiguity.is_doubtful())
+    }
+
+    fn explain(&self, is_wanted: impl Fn(WordListLineAmbiguity) -> bool) -> Vec<String> {
         let describe = |(ambiguity, lines): (&WordListLineAmbiguity, _)| {
             format!(
                 "{}: {}; {}",
@@ -128,7 +150,9 @@ impl NormalizedWordList {
                 ambiguity.outcome()
             )
         };
-        self.ambiguities.iter().map(describe).collect()
+        let all = self.ambiguities.iter();
+        let wanted = all.filter(|(ambiguity, _)| is_wanted(**ambiguity));
+        wanted.map(describe).collect()
     }
 
     /// Names the ambiguous lines of a list that is in force as it was written. It quotes no term.
@@ -147,17 +171,22 @@ impl NormalizedWordList {
     ) {
         let mut ambiguities = line.ambiguities.clone();
         let filled: Vec<&str> = line.filled_cells().collect();
-        let cell = column.and_then(|column| Some((column, *line.cells.get(column)?)));
-        let terms = match cell.filter(|(_, cell)| line::has_letters(cell)) {
+        let cell = column.and_then(|column| line.cells.get(column).copied());
+        let terms = match cell.filter(|cell| line::has_letters(cell)) {
             _ if filled.len() < 2 && ambiguities.is_empty() => Vec::new(),
             _ if filled.len() < 2 => filled.clone(),
-            Some((column, cell)) => {
-                ambiguities.push(WordListLineAmbiguity::Columns(column));
+            Some(cell) => {
+                let loses_nothing = |other: &&str| *other == cell || is_row_number(other);
+                ambiguities.push(if filled.iter().all(loses_nothing) {
+                    WordListLineAmbiguity::Numbering
+                } else {
+                    WordListLineAmbiguity::Columns
+                });
                 vec![cell]
             }
             // Its parts would allow more than the whole.
             None if is_allow_section => {
-                ambiguities.push(WordListLineAmbiguity::Phrase);
+                ambiguities.push(WordListLineAmbiguity::AllowedPhrase);
                 vec![line.content]
             }
             None => {
@@ -171,7 +200,11 @@ impl NormalizedWordList {
         } else if checked_terms.iter().any(|term| line::names_pii_kinds(term)) {
             ambiguities.push(WordListLineAmbiguity::PiiKindName);
         } else if checked_terms.iter().any(|term| line::is_ambiguous(term)) {
-            ambiguities.push(WordListLineAmbiguity::Phrase);
+            ambiguities.push(if is_allow_section {
+                WordListLineAmbiguity::AllowedPhrase
+            } else {
+                WordListLineAmbiguity::Phrase
+            });
         }
 
         if terms.is_empty() {
@@ -203,27 +236,41 @@ impl NormalizedWordList {
 }
 
 impl WordListLineAmbiguity {
+    fn is_doubtful(self) -> bool {
+        matches!(
+            self,
+            Self::Columns | Self::Phrase | Self::Regex | Self::PiiKindName
+        )
+    }
+
     fn cause(self) -> &'static str {
         match self {
             Self::Heading => "a heading with full-width brackets or in quotes",
             Self::Comment => "a comment",
             Self::Numbering => "numbering",
             Self::Separators => "separators between terms",
-            Self::Columns(_) => "columns",
-            Self::Phrase => "perhaps several terms, a remark or a heading",
+            Self::Columns => "columns",
+            Self::Phrase | Self::AllowedPhrase => "perhaps several terms, a remark or a heading",
             Self::Regex => "this looks like a regular expression",
             Self::PiiKindName => "a kind of personal number below the heading",
         }
     }
 
-    fn outcome(self) -> String {
+    fn outcome(self) -> &'static str {
         match self {
-            Self::Heading => "it begins a category".into(),
-            Self::Comment | Self::Numbering => "it is left out; if it belongs to a term, put that in double quotes".into(),
-            Self::Separators => "each part is a term; to keep a phrase whole, put it in double quotes".into(),
-            Self::Columns(index) => format!("only column {} is read; put any other term on its own line", index + 1),
-            Self::Phrase => "it matches only as a whole; put each term on its own line, or the phrase in double quotes".into(),
-            Self::Regex | Self::PiiKindName => "only its own letters and digits are matched; to find personal numbers, name them in a heading, such as `[personal] mask mobile-number`".into(),
+            Self::Heading => "it begins a category",
+            Self::Comment | Self::Numbering => {
+                "it is left out; if it belongs to a term, put that in double quotes"
+            }
+            Self::Separators => {
+                "each part is a term; to keep a phrase whole, put it in double quotes"
+            }
+            Self::Columns => "keep only the terms, each on its own line",
+            Self::AllowedPhrase => "it is allowed only as a whole",
+            Self::Phrase => "put each term on its own line, or the phrase in double quotes",
+            Self::Regex | Self::PiiKindName => {
+                "write out the terms, or name personal numbers in a heading, such as `[personal] mask mobile-number`"
+            }
         }
     }
 }
@@ -238,8 +285,7 @@ fn term_column(section: &[ParsedWordListLine<'_>]) -> Option<usize> {
     if rows.iter().any(|row| row.cells.len() != width) || rows.len() == 1 && width > 2 {
         return None;
     }
-    let is_mark =
-        |cell: &&str| cell.chars().count() < 2 || cell.len() < 6 && cell.parse::<u32>().is_ok();
+    let is_mark = |cell: &&str| cell.chars().count() < 2 || is_row_number(cell);
     let has_terms = |column: &usize| {
         let cells = rows.iter().map(|row| row.cells[*column]);
         let distinct: BTreeSet<&str> = cells.filter(|cell| !is_mark(cell)).collect();
@@ -253,6 +299,10 @@ fn term_column(section: &[ParsedWordListLine<'_>]) -> Option<usize> {
         .iter()
         .any(|column| rows.len() > 1 || *column > 0 || rows[0].cells[0].is_ascii());
     terms.first().copied().filter(|_| is_pasted || is_labelled)
+}
+
+fn is_row_number(cell: &str) -> bool {
+    cell.len() < 6 && cell.parse::<u32>().is_ok()
 }
 
 fn format_line_numbers(lines: &BTreeSet<usize>) -> String {

@@ -123,6 +123,10 @@ fn json_safe_escapes(text: &str) -> impl Iterator<Item = (Range<usize>, char)> {
             && !(is_json && written.len() == 2);
         let c = match escape.c {
             '\\' => return None,
+            // These may be arrays of JSON.
+            _ if written.starts_with('[') => return None,
+            // `C:\Windows` and `C:\DATA` have no pattern, but `Ann\sLee` has.
+            escape::PATTERN_GAP if continues_word(written, after) => return None,
             '"' if written.ends_with('"') => return None,
             '"' => '“',
             ..' ' if may_begin_word => return None,
@@ -131,6 +135,11 @@ fn json_safe_escapes(text: &str) -> impl Iterator<Item = (Range<usize>, char)> {
         };
         Some((at..at + escape.bytes, c))
     })
+}
+
+fn continues_word(written: &str, after: &str) -> bool {
+    after.starts_with(char::is_lowercase) && written.ends_with(char::is_alphabetic)
+        || after.starts_with(char::is_uppercase) && written.ends_with(char::is_uppercase)
 }
 
 /// A guard gets only the decoded text, so `year=2024` and `id=A017` must not lose their beginnings.

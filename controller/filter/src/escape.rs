@@ -1,4 +1,5 @@
-//! The one decoder: reads the escapes of JSON, string literals, URLs, HTML, XML and quoted-printable mail.
+//! The one decoder: reads the escapes of JSON, string literals, URLs, HTML, XML and quoted-printable mail, and with
+//! `markup` the colour codes of terminals and the notation of regular expressions.
 //!
 //! Nothing says how a text is encoded, or how often. So an escape that yields a mark (`\`, `%`, `&` or `=`)
 //! may begin the next one, and each character of an escape's body may be escaped itself.
@@ -6,12 +7,15 @@
 //! Cost: only a body that turns out to be no escape is read again, once for each of the at most `MAX_ESCAPE_DEPTH + 1`
 //! marks that were waiting for it. So the time is linear in the text.
 
+mod markup;
+
 use std::cell::Cell;
 use std::ops::Range;
 
 use web_atoms::NAMED_ENTITIES;
 
 use crate::view::{ZeroPaddedPartialText, find_byte};
+pub use markup::{COLOUR_CODE, PATTERN_GAP};
 
 /// The most layers of escapes that one character may have.
 pub const MAX_ESCAPE_DEPTH: u32 = 8;
@@ -122,6 +126,8 @@ pub fn decode_at_start(
     decoder.is_literal = &never_literal;
     let character = decoder.decode_character(first.unit, first.end);
     let (c, bytes) = character.unwrap_or((first.last_mark.into(), first.last_mark_end));
+    decoder.is_literal = is_literal;
+    let (c, bytes) = decoder.decode_markup(c, bytes).unwrap_or((c, bytes));
     (is_end || !decoder.view.has_read_past_end()).then_some(DecodedEscape {
         c,
         bytes,
@@ -135,10 +141,15 @@ pub fn never_literal(_: &ZeroPaddedPartialText<'_>, _: u8, _: Range<usize>) -> b
 }
 
 pub fn find_mark(text: &str) -> Option<usize> {
-    find_byte(text.as_bytes(), is_mark)
+    find_byte(text.as_bytes(), may_begin_escape)
 }
 
-pub fn is_mark(byte: u8) -> bool {
+/// Unlike a mark, the first character of markup begins no further layer.
+pub fn may_begin_escape(byte: u8) -> bool {
+    is_mark(byte) | (byte == COLOUR_CODE as u8) | (byte == b'[')
+}
+
+fn is_mark(byte: u8) -> bool {
     (byte == b'\\') | (byte == b'%') | (byte == b'&') | (byte == b'=')
 }
 
@@ -270,9 +281,17 @@ impl EscapeSequenceReader<'_> {
             (b'\\', b'n') => b'\n',
             (b'\\', b'r') => b'\r',
             (b'\\', b't' | b'b' | b'f') => b'\t',
-            (b'\\', b'x') => self.read_digits(0, 2, 16)? as u8,
+            (b'\\', b'x') => match self.next_byte(false) {
+                b'{' => return CodeUnit::from_code_point(self.read_braced_digits()?),
+                next => self.read_digits(char::from(next).to_digit(16)?, 1, 16)? as u8,
+            },
             (b'\\', b'0' | b'2' | b'3') => self.read_digits(digit?, 2, 8)? as u8,
-            (b'\\' | b'%', b'u') => return CodeUnit::from_code_point(self.read_digits(0, 4, 16)?),
+            (b'\\' | b'%', b'u') => {
+                return CodeUnit::from_code_point(match self.next_byte(false) {
+                    b'{' => self.read_braced_digits()?,
+                    next => self.read_digits(char::from(next).to_digit(16)?, 3, 16)?,
+                });
+            }
             (b'\\', b'U') => return CodeUnit::from_code_point(self.read_digits(0, 8, 16)?),
             (b'&', b'#') => return CodeUnit::from_code_point(self.read_numeric_reference()?),
             (b'&', _) => return CodeUnit::from_code_point(self.read_named_reference(first)?),
@@ -296,6 +315,18 @@ impl EscapeSequenceReader<'_> {
         (0..count).try_fold(value, |sum, _| {
             Some(sum * radix + char::from(self.next_byte(false)).to_digit(radix)?)
         })
+    }
+
+    /// The rest of `\x{591c}` or `\u{591c}`, as in Perl, JavaScript and Rust. A code point has at most six digits.
+    fn read_braced_digits(&mut self) -> Option<u32> {
+        let mut value = self.read_digits(0, 1, 16)?;
+        for _ in 0..6 {
+            match self.next_byte(false) {
+                b'}' => return Some(value),
+                next => value = value * 16 + char::from(next).to_digit(16)?,
+            }
+        }
+        None
     }
 
     /// `&#22812;` or `&#x591c;`. Browsers also take them without the semicolon.

@@ -31,6 +31,8 @@ const MAX_REPORTED_WORD_LIST_ERRORS: usize = 10;
 
 /// The section of phrases in which terms do not count.
 const ALLOW_SECTION_NAME: &str = "allow";
+/// The category that [`WordList::parse_for_provider`] adds. No list can have this name.
+const PROVIDER_CATEGORY_NAME: &str = "provider:numbers";
 const DEFAULT_REFUSAL_REPLY: &str = "Sorry, I can't help with that.";
 
 /// A parsed word list that is ready for searching.
@@ -88,38 +90,32 @@ impl WordList {
         text: &str,
         original_lines: &[usize],
     ) -> Result<Self, WordListErrors> {
-        Self::check_size(text)?;
-        let mut builder = WordListBuilder::default();
-        let mut errors = Vec::new();
-        for (line_number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
-            let line_number = original_lines
-                .get(line_number - 1)
-                .copied()
-                .unwrap_or(line_number);
-            if let Err(error) = builder.parse_line(line_number, line.trim()) {
-                errors.push(format!("line {line_number}: {error}"));
-            }
-        }
-        errors.extend(builder.shadowed_term_errors());
+        Ok(WordListBuilder::parse(text, original_lines)?.build())
+    }
 
-        let terms = builder
-            .terms
-            .iter()
-            .filter(|parsed| parsed.term.rule.is_some());
-        let term_count = terms.count();
-        if term_count == 0 && !Self::mentions_pii(text) && errors.is_empty() {
-            errors.push("the list has no terms".to_owned());
+    /// Parses a project's list, if it has one, and adds a last category that pseudonymizes the kinds of personal numbers
+    /// which it would let through to a provider.
+    pub fn parse_for_provider(text: Option<&str>) -> Result<Self, WordListErrors> {
+        let builder = text.map(|text| WordListBuilder::parse(text, &[]));
+        let mut builder = builder.transpose()?.unwrap_or_default();
+        let is_hidden = |kind: &PiiKind| {
+            builder.categories.iter().any(|category| {
+                category.pii_kinds.contains(kind)
+                    && category.verdict != FilterVerdict::Flag
+                    && category.direction != Some(FilterDirection::Output)
+            })
+        };
+        let pii_kinds = Vec::from_iter(PiiKind::ALL.into_iter().filter(|kind| !is_hidden(kind)));
+        if !pii_kinds.is_empty() {
+            builder.categories.push(WordListCategory {
+                name: PROVIDER_CATEGORY_NAME.to_owned(),
+                verdict: FilterVerdict::Pseudonymize,
+                direction: Some(FilterDirection::Input),
+                reply: String::new(),
+                pii_kinds,
+            });
         }
-        if !errors.is_empty() {
-            return Err(WordListErrors(errors));
-        }
-        Ok(Self {
-            input: builder.build_rules(FilterDirection::Input),
-            output: builder.build_rules(FilterDirection::Output),
-            categories: builder.categories,
-            term_count,
-            allowed_addresses: builder.allowed_addresses,
-        })
+        Ok(builder.build())
     }
 
     pub fn check_size(text: &str) -> Result<(), WordListErrors> {
@@ -194,6 +190,46 @@ impl WordList {
 }
 
 impl WordListBuilder {
+    fn parse(text: &str, original_lines: &[usize]) -> Result<Self, WordListErrors> {
+        WordList::check_size(text)?;
+        let mut builder = Self::default();
+        let mut errors = Vec::new();
+        for (line_number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+            let line_number = original_lines
+                .get(line_number - 1)
+                .copied()
+                .unwrap_or(line_number);
+            if let Err(error) = builder.parse_line(line_number, line.trim()) {
+                errors.push(format!("line {line_number}: {error}"));
+            }
+        }
+        errors.extend(builder.shadowed_term_errors());
+
+        if builder.term_count() == 0 && !WordList::mentions_pii(text) && errors.is_empty() {
+            errors.push("the list has no terms".to_owned());
+        }
+        if errors.is_empty() {
+            Ok(builder)
+        } else {
+            Err(WordListErrors(errors))
+        }
+    }
+
+    fn build(self) -> WordList {
+        WordList {
+            input: self.build_rules(FilterDirection::Input),
+            output: self.build_rules(FilterDirection::Output),
+            term_count: self.term_count(),
+            categories: self.categories,
+            allowed_addresses: self.allowed_addresses,
+        }
+    }
+
+    fn term_count(&self) -> usize {
+        let terms = self.terms.iter();
+        terms.filter(|parsed| parsed.term.rule.is_some()).count()
+    }
+
     fn parse_line(&mut self, line_number: usize, line: &str) -> Result<(), String> {
         if let Some(c) = line.chars().find(|c| c.is_control() && *c != '\t') {
             return Err(format!("remove the control character {c:?}"));
@@ -458,6 +494,27 @@ mod tests {
                 "{found:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_provider_gets_placeholders_for_the_numbers_that_a_list_lets_through() {
+        let added = |text| {
+            let list = WordList::parse_for_provider(text).unwrap();
+            let last = list.categories().last().unwrap();
+            (last.name == PROVIDER_CATEGORY_NAME).then(|| last.pii_kinds.len())
+        };
+        assert_eq!(added(None), Some(4));
+        assert_eq!(added(Some("[a] block\nx")), Some(4));
+        assert_eq!(
+            added(Some("[a] flag bank-card\n[b] mask output id-number")),
+            Some(4)
+        );
+        assert_eq!(
+            added(Some("[a] block bank-card\n[b] mask id-number")),
+            Some(2)
+        );
+        let all = "[a] mask id-number bank-card mobile-number email-address";
+        assert_eq!(added(Some(all)), None);
     }
 
     #[test]

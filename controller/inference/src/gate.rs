@@ -14,12 +14,14 @@ mod paragraphs;
 mod passages;
 mod purpose;
 mod training;
+mod transcript;
 mod walk;
 
 use std::sync::Arc;
 
 use izar_common::chat::ChatMessage;
 use izar_common::id::{ProjectId, TurnId};
+use izar_state::access::external_services::ProviderAccess;
 use izar_state::filter::{FilterVerdict, MaskLabeler, PseudonymTable};
 use izar_text::ModelTokenizer;
 
@@ -28,12 +30,14 @@ use crate::admit::embedding_inputs::EmbedOrRerankRequest;
 use crate::auth::ApiCaller;
 use crate::error::Error;
 use crate::guards::RequestGuardChecker;
+use crate::models::ResolvedModel;
 use crate::word_lists::WordListWithPromptFindings;
 use masker::PromptMasker;
 pub use moderation::ModerationResult;
 use purpose::{ContentCheckModes, GuardCheckScope, WordListEnforcementMode};
 pub use purpose::{GatedTextPurpose, ModelLocation};
 pub use training::{TrainingFileWordFilter, TrainingFileWordFilterHits};
+pub use transcript::TranscriptFilter;
 use walk::RequestTextsToCheck;
 
 /// The omission kind of a text that the project's rules keep from the model.
@@ -93,6 +97,18 @@ impl InferenceService {
         })
     }
 
+    /// Where a model runs, and what it may read of a project's texts.
+    pub fn location_of(&self, model: &ResolvedModel, project: &ProjectId) -> ModelLocation {
+        let Some(hosted_model) = &model.hosted else {
+            return ModelLocation::Local;
+        };
+        let config = self.keys.config();
+        let access = config.provider_access_of(project, &hosted_model.provider);
+        ModelLocation::Provider {
+            hides_numbers: access.is_none_or(ProviderAccess::hides_numbers),
+        }
+    }
+
     async fn begin_word_list_check(
         &self,
         project: &ProjectId,
@@ -104,7 +120,7 @@ impl InferenceService {
             WordListEnforcementMode::GuardCopyOnly if !is_guarded => Ok(None),
             WordListEnforcementMode::GuardCopyOnly | WordListEnforcementMode::Enforced => {
                 self.word_lists
-                    .begin_check(&self.keys.config(), project)
+                    .begin_check(&self.keys.config(), project, rules.location.hides_numbers())
                     .await
             }
         }

@@ -75,9 +75,11 @@ impl InferenceService {
 
     /// A project's word list, for callers that must not cut a text inside one of its terms. This checks nothing.
     pub async fn word_list(&self, project: &ProjectId) -> Result<Option<Arc<WordList>>, Error> {
+        let config = self.keys.config();
+        let hides_numbers = config.hides_numbers_from_a_provider(project);
         let check = self
             .word_lists
-            .begin_check(&self.keys.config(), project)
+            .begin_check(&config, project, hides_numbers)
             .await?;
         Ok(check.map(|begun_check| begun_check.list))
     }

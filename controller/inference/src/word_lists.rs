@@ -19,11 +19,18 @@ use crate::typed_values::AnswerSchemas;
 
 /// The compiled word lists that requests have used, by version.
 #[derive(Default)]
-pub struct WordListCache(Mutex<HashMap<Hash, Arc<OnceCell<Arc<WordList>>>>>);
+pub struct WordListCache(Mutex<HashMap<WordListKey, Arc<OnceCell<Arc<WordList>>>>>);
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct WordListKey {
+    version: Option<Hash>,
+    hides_numbers: bool,
+}
 
 /// The word list of one request, and what it has found in the prompt.
 pub struct WordListWithPromptFindings {
-    pub version: Hash,
+    /// `None` if the project has no list of its own, and only its personal numbers are hidden from a provider.
+    pub version: Option<Hash>,
     pub list: Arc<WordList>,
     pub findings: FilterFindings,
     /// Whether the answer is plain text or JSON.
@@ -35,19 +42,25 @@ pub struct WordListWithPromptFindings {
 }
 
 impl WordListCache {
-    /// Begins the check of a request, if its project has a word list. The first request waits until the list is
-    /// compiled.
+    /// Begins the check of a request, if its project has a word list. With `hides_numbers`, all personal numbers get at
+    /// least placeholders, even without one. The first request waits until the list is compiled.
     pub(crate) async fn begin_check(
         &self,
         config: &ReplicatedConfig,
         project: &ProjectId,
+        hides_numbers: bool,
     ) -> Result<Option<WordListWithPromptFindings>, Error> {
-        let Some(filter) = config.filters.get(project) else {
+        let filter = config.filters.get(project);
+        if filter.is_none() && !hides_numbers {
             return Ok(None);
-        };
+        }
         let compile = || async {
-            let text = filter.text.clone();
-            match spawn_blocking(move || WordList::parse(&text)).await {
+            let text = filter.map(|filter| filter.text.clone());
+            let parse = move || match text.as_deref() {
+                Some(text) if !hides_numbers => WordList::parse(text),
+                text => WordList::parse_for_provider(text),
+            };
+            match spawn_blocking(parse).await {
                 Ok(Ok(list)) => Ok(Arc::new(list)),
                 // A newer version of Izar has accepted this list. Answering without it is not an option.
                 _ => Err(Error::Failed {
@@ -55,9 +68,14 @@ impl WordListCache {
                 }),
             }
         };
-        let cell = self.cell(config, filter.version);
+        let version = filter.map(|filter| filter.version);
+        let key = WordListKey {
+            version,
+            hides_numbers,
+        };
+        let cell = self.cell(config, key);
         Ok(Some(WordListWithPromptFindings {
-            version: filter.version,
+            version,
             list: cell.get_or_try_init(compile).await?.clone(),
             findings: FilterFindings::default(),
             answer_syntax: TextSyntax::Plain,
@@ -66,12 +84,13 @@ impl WordListCache {
         }))
     }
 
-    fn cell(&self, config: &ReplicatedConfig, version: Hash) -> Arc<OnceCell<Arc<WordList>>> {
+    fn cell(&self, config: &ReplicatedConfig, key: WordListKey) -> Arc<OnceCell<Arc<WordList>>> {
         let mut lists = self.0.lock().expect("no panic while the lists are held");
-        if !lists.contains_key(&version) {
-            lists.retain(|old, _| config.filters.values().any(|filter| filter.version == *old));
+        if !lists.contains_key(&key) {
+            let is_current = |old| config.filters.values().any(|filter| filter.version == old);
+            lists.retain(|old, _| old.version.is_none_or(is_current));
         }
-        lists.entry(version).or_default().clone()
+        lists.entry(key).or_default().clone()
     }
 }
 

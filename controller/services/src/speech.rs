@@ -22,7 +22,7 @@ use izar_inference::audit_content::AuditedRequestBody;
 use izar_inference::auth::ApiCaller;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
-use izar_inference::gate::{ContentCheckProof, GatedTextPurpose};
+use izar_inference::gate::{ContentCheckProof, GatedTextPurpose, TranscriptFilter};
 use izar_inference::memory::{self, MemoryReservation};
 use izar_inference::models::{self, ModelResolver, ModelTask, ResolvedModel};
 use izar_inference::request_context::RequestContext;
@@ -86,6 +86,7 @@ pub struct TranscriptionSession {
     task_token: TokenId,
     /// Whether the request's own turn has run.
     has_begun: bool,
+    word_filter: Option<TranscriptFilter<TranscriptSegment>>,
 }
 
 /// The result of one attempt at an audio chunk.
@@ -103,6 +104,7 @@ pub struct TranscriptSegment {
     pub end: f64,
     /// Usually begins with a space.
     pub text: String,
+    /// Empty if the word list has changed the text.
     pub tokens: Vec<TokenId>,
     /// The frame at which the segment's chunk begins. As in OpenAI's implementation, the fields from here on describe
     /// the whole chunk.
@@ -174,6 +176,8 @@ impl TranscriptionSession {
             )
             .await?;
         let gate_proof = gate.check_texts("prompt", vec![&mut hint]).await?;
+        let project = &caller.project.id;
+        let word_filter = transcriber.inference.transcript_filter(project).await?;
         let request = TranscriptionRequest {
             hint: &hint,
             ..request
@@ -206,6 +210,7 @@ impl TranscriptionSession {
             temperature: request.temperature,
             task_token,
             has_begun: false,
+            word_filter,
         })
     }
 
@@ -224,8 +229,32 @@ impl TranscriptionSession {
             .or(languages.is_empty().then_some("en"))
     }
 
-    /// Transcribes the next chunk. Returns `None` after the last one.
+    /// Transcribes the next chunk, and returns the segments that the word list has released. Returns `None` after the
+    /// last one.
     pub async fn next_segments(&mut self) -> Result<Option<Vec<TranscriptSegment>>, Error> {
+        let segments = self.transcribe_chunk().await?;
+        let Some(word_filter) = &mut self.word_filter else {
+            return Ok(segments);
+        };
+        let is_end = segments.is_none();
+        for segment in segments.into_iter().flatten() {
+            word_filter.push(&segment.text.clone(), segment);
+        }
+        let mut ready = Vec::new();
+        for (mut segment, text) in word_filter.take_ready(is_end)? {
+            if text != segment.text {
+                segment.text = text;
+                segment.tokens.clear();
+            }
+            ready.push(segment);
+        }
+        if is_end {
+            self.word_filter = None;
+        }
+        Ok(Some(ready))
+    }
+
+    async fn transcribe_chunk(&mut self) -> Result<Option<Vec<TranscriptSegment>>, Error> {
         let first_sample = self.next_sample;
         let samples = AUDIO_CHUNK_SAMPLES.min(self.pcm.len() / 2 - self.next_sample);
         if first_sample > 0 && samples < MIN_AUDIO_CHUNK_SAMPLES {

@@ -171,13 +171,20 @@ impl ReplicatedState {
     }
 
     /// Erases an item and the documents that it has replaced. Without their successor, searches would find those again.
+    /// From feature level 6 on, their files go too, unless something else needs them.
     fn erase_with_earlier_versions(
         &mut self,
         journal: &mut ApplyJournal,
         item: &ProjectItem,
     ) -> u64 {
+        let documents = self.earlier_versions(item);
+        let files = if self.level() >= level::FEATURE_LEVEL_6 {
+            self.files_used_only_by(&documents)
+        } else {
+            Vec::new()
+        };
         let mut count = 0;
-        for erased in self.earlier_versions(item).iter().rev().chain([item]) {
+        for erased in documents.iter().rev().chain(&files).chain([item]) {
             count += self.execute_erasure(journal, &erased.erasure(journal.proposed_at.ms()));
         }
         count

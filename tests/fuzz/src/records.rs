@@ -72,7 +72,11 @@ fn words(file: &[u8], text: &str) {
         return;
     };
     let tidy = word_list::normalize(&original);
-    assert_eq!(tidy.warnings().len(), tidy.describe_ambiguities().len());
+    // Every ambiguity is either a warning or a reason to refuse the list.
+    assert_eq!(
+        tidy.check_doubts().is_ok(),
+        tidy.warnings().len() == tidy.describe_ambiguities().len()
+    );
     let Ok(list) = WordList::parse_with_line_numbers(&tidy.text, &tidy.source_lines).map(Arc::new)
     else {
         return;

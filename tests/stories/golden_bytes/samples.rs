@@ -45,6 +45,7 @@ pub fn engine() -> EngineOptions {
         external: None,
         draft: None,
         is_calibrated: false,
+        limits_rounding_loss: false,
         max_batch: 32,
         max_context: 4096,
         threads: 2,

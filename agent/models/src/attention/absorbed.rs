@@ -46,7 +46,8 @@ impl AbsorbedProjections {
         let halves = [ProjectionHalf::Keys, ProjectionHalf::Values];
         let Some(deferred) = loader.deferred else {
             let weights = self.read(loader)?;
-            return Ok(halves.map(|half| self.pack(loader, &weights, half)));
+            let [keys, values] = halves.map(|half| self.pack(loader, &weights, half));
+            return Ok([keys?, values?]);
         };
         Ok(halves.map(|half| {
             let shape = self.head_shape(half);
@@ -55,7 +56,7 @@ impl AbsorbedProjections {
             PerHeadLinear::Deferred(deferred.defer(
                 self.importance_key(half),
                 heads * shape.input_stride,
-                move |loader| Ok(projections.pack(loader, &projections.read(loader)?, half)),
+                move |loader| projections.pack(loader, &projections.read(loader)?, half),
                 move |ops| {
                     PerHeadLinear::new(vec![zero_linear(ops, shape.outputs, shape.inputs); heads])
                 },
@@ -75,7 +76,7 @@ impl AbsorbedProjections {
         loader: &LayerLoader<'_>,
         weights: &[f32],
         half: ProjectionHalf,
-    ) -> PerHeadLinear {
+    ) -> Result<PerHeadLinear, Error> {
         let format = packed_format_of(loader.storage.mla_derived_quant());
         let shape = self.head_shape(half);
         let heads = 0..self.head_shard.len();
@@ -97,7 +98,7 @@ impl AbsorbedProjections {
             (rows.collect::<Vec<_>>().concat(), self.spec.kv_lora_rank)
         };
         let inputs = AxisShard::full(inputs);
-        loader.check_quantization_loss(&self.name, format, &rows, &inputs, importance_of(0));
+        loader.check_quantization_loss(&self.name, format, &rows, &inputs, importance_of(0))?;
 
         let pack_head = |head: usize| {
             let matrix = self.head_matrix(weights, head, half);
@@ -109,7 +110,7 @@ impl AbsorbedProjections {
                 importance_of(head),
             )
         };
-        PerHeadLinear::new(heads.map(pack_head).collect())
+        Ok(PerHeadLinear::new(heads.map(pack_head).collect()))
     }
 
     /// This rank's channels, if each head has `head_dim`.

@@ -68,6 +68,7 @@ impl BertModel {
             ops: &ops,
             prefix: "",
             format: options.weight_format,
+            limits_rounding_loss: options.limits_rounding_loss,
             activation_terms: 1 + usize::from(options.activations == ActivationPrecision::Int16),
             hidden_size,
             norm_epsilon: config.norm_epsilon,

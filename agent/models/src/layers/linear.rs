@@ -314,7 +314,13 @@ impl LayerLoader<'_> {
                 .map(|row| matrix.row(row))
                 .collect();
             matrix.finish()?;
-            self.check_quantization_loss(&part.layer, format, &sample.concat(), inputs, importance);
+            self.check_quantization_loss(
+                &part.layer,
+                format,
+                &sample.concat(),
+                inputs,
+                importance,
+            )?;
         }
         if reuses_buffers {
             buffers.into_iter().for_each(recycle_buffer);

@@ -8,6 +8,7 @@ use izar_formats::model::vision::NormKind;
 use izar_formats::model::weights::WeightSource;
 use izar_kernels::{DeviceOps, LayerNorm, Linear, LinearInput, PackedWeightFormat, WeightRow};
 
+use crate::quant_loss::QuantLossCheck;
 use crate::{Error, ModelOptions, memory, packed_format_of};
 
 pub struct VisionLayerLoader<'a> {
@@ -15,6 +16,7 @@ pub struct VisionLayerLoader<'a> {
     pub device: ComputeDevice,
     source: &'a WeightSource,
     format: PackedWeightFormat,
+    limits_rounding_loss: bool,
     loaded_bytes: AtomicUsize,
 }
 
@@ -33,6 +35,7 @@ impl<'a> VisionLayerLoader<'a> {
             device: options.device,
             source,
             format: packed_format_of(quant),
+            limits_rounding_loss: options.limits_rounding_loss,
             loaded_bytes: AtomicUsize::new(0),
         }
     }
@@ -59,19 +62,18 @@ impl<'a> VisionLayerLoader<'a> {
         has_bias: bool,
     ) -> Result<Linear, Error> {
         let inputs = shape[1..].iter().product();
+        let loss_check = QuantLossCheck {
+            ops: self.ops,
+            format: self.format,
+            is_enforced: self.limits_rounding_loss,
+        };
         let mut weights = Vec::new();
         let mut bias = Vec::new();
         for name in names.iter().map(AsRef::as_ref) {
             let part_weights = self
                 .source
                 .read_encoder_f32(&format!("{name}.weight"), shape)?;
-            crate::quant_loss::check_with_uniform_inputs(
-                self.ops,
-                name,
-                self.format,
-                &part_weights,
-                inputs,
-            );
+            loss_check.check_with_uniform_inputs(name, &part_weights, inputs)?;
             weights.extend(part_weights);
             if has_bias {
                 bias.extend(self.read_f32(&format!("{name}.bias"), &shape[..1])?);

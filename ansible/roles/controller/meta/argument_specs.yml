@@ -122,5 +122,6 @@ argument_specs:
   compare: *controller
   majority: *controller
   preflight: *controller
+  sandbox: *controller
   join: *controller
   remove: *controller

@@ -34,11 +34,11 @@ pub struct FitEstimate {
 }
 
 impl FitEstimate {
-    /// Fails if the model does not allow the settings.
+    /// Fails if the model does not allow the settings. Without a `device`, GPUs and CPUs both count.
     pub fn new(
         footprint: &ModelFootprint,
         mut servers: Vec<ServerDeviceGroup>,
-        device: ComputeDevice,
+        device: Option<ComputeDevice>,
         settings: FitSettings,
     ) -> anyhow::Result<Self> {
         for server in &mut servers {
@@ -51,7 +51,11 @@ impl FitEstimate {
             uses_draft_layers: settings.uses_draft_layers,
         };
         let report = SizingReport::new(footprint, servers, inputs).map_err(|why| anyhow!(why))?;
-        let obstacle = find_obstacle(&report, device, settings.cache_bytes);
+        let obstacle_on = |device| find_obstacle(&report, device, settings.cache_bytes);
+        let obstacle = match device {
+            Some(device) => obstacle_on(device),
+            None => obstacle_on(ComputeDevice::AnyCuda).and(obstacle_on(ComputeDevice::Cpu)),
+        };
         Ok(Self { report, obstacle })
     }
 
@@ -121,9 +125,10 @@ mod tests {
                 .unwrap()
                 .obstacle
         };
-        assert_eq!(obstacle(ComputeDevice::AnyCuda, None), None);
-        assert!(obstacle(ComputeDevice::AnyCuda, Some(1)).is_some());
-        let on_cpu = obstacle(ComputeDevice::Cpu, None).unwrap();
+        assert_eq!(obstacle(Some(ComputeDevice::AnyCuda), None), None);
+        assert_eq!(obstacle(None, None), None);
+        assert!(obstacle(Some(ComputeDevice::AnyCuda), Some(1)).is_some());
+        let on_cpu = obstacle(Some(ComputeDevice::Cpu), None).unwrap();
         assert!(on_cpu.contains("--device cuda"), "{on_cpu}");
     }
 }

@@ -1,5 +1,5 @@
-//! The encoding of [`EngineOptions`]. Its fields are frozen, so an external engine, speculative decoding and
-//! calibrated rounding are encoded as further variants of the field `kernels`.
+//! The encoding of [`EngineOptions`]. Its fields are frozen, so an external engine, speculative decoding,
+//! calibrated rounding and the limit on its loss are encoded as further variants of the field `kernels`.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,8 @@ enum WireEngineBackend {
     External(Extensible<Box<ExternalEngineSpec>>),
     Drafting(Extensible<BackendAndDraftMethod>),
     Calibrated(Extensible<CalibratedBackend>),
+    #[serde(rename = "loss_limited")]
+    LossLimited(Extensible<LossLimitedBackend>),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,10 +52,24 @@ struct CalibratedBackend {
     draft: Option<DraftMethod>,
 }
 
+#[derive(Serialize, Deserialize)]
+struct LossLimitedBackend {
+    kernels: KernelBackend,
+    draft: Option<DraftMethod>,
+    calibrated: bool,
+}
+
 impl From<EngineOptions> for EncodedEngineOptions {
     fn from(options: EngineOptions) -> Self {
         let kernels = match (options.external, options.draft, options.kernels) {
             (Some(external), ..) => WireEngineBackend::External(Extensible(external)),
+            (None, draft, kernels) if options.limits_rounding_loss => {
+                WireEngineBackend::LossLimited(Extensible(LossLimitedBackend {
+                    kernels,
+                    draft,
+                    calibrated: options.is_calibrated,
+                }))
+            }
             (None, draft, kernels) if options.is_calibrated => {
                 WireEngineBackend::Calibrated(Extensible(CalibratedBackend { kernels, draft }))
             }
@@ -83,15 +99,22 @@ impl From<EngineOptions> for EncodedEngineOptions {
 
 impl From<EncodedEngineOptions> for EngineOptions {
     fn from(options: EncodedEngineOptions) -> Self {
-        let is_calibrated = matches!(options.kernels, WireEngineBackend::Calibrated(_));
+        let is_calibrated = match &options.kernels {
+            WireEngineBackend::LossLimited(backend) => backend.calibrated,
+            other => matches!(other, WireEngineBackend::Calibrated(_)),
+        };
+        let limits_rounding_loss = matches!(options.kernels, WireEngineBackend::LossLimited(_));
         let (external, draft, kernels) = match options.kernels {
             WireEngineBackend::External(external) => (Some(external.0), None, KernelBackend::Auto),
             WireEngineBackend::Drafting(Extensible(BackendAndDraftMethod { kernels, draft })) => {
                 (None, Some(draft), kernels)
             }
-            WireEngineBackend::Calibrated(Extensible(CalibratedBackend { kernels, draft })) => {
-                (None, draft, kernels)
-            }
+            WireEngineBackend::Calibrated(Extensible(CalibratedBackend { kernels, draft }))
+            | WireEngineBackend::LossLimited(Extensible(LossLimitedBackend {
+                kernels,
+                draft,
+                ..
+            })) => (None, draft, kernels),
             WireEngineBackend::Auto => (None, None, KernelBackend::Auto),
             WireEngineBackend::Reference => (None, None, KernelBackend::Reference),
             WireEngineBackend::Portable => (None, None, KernelBackend::Portable),
@@ -112,6 +135,7 @@ impl From<EncodedEngineOptions> for EngineOptions {
             external,
             draft,
             is_calibrated,
+            limits_rounding_loss,
         }
     }
 }

@@ -76,7 +76,10 @@ fn make_readable(subject: &Value) -> Value {
                 Some(true) => "allowed, with documents",
                 _ => "allowed, without documents",
             };
-            *access = words.into();
+            *access = match access["real_numbers"].as_bool() {
+                Some(true) => format!("{words}, with real numbers").into(),
+                _ => words.into(),
+            };
         }
     }
     subject

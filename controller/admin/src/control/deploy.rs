@@ -18,6 +18,7 @@ use izar_common::wire::agent::{
     ActivationPrecision, ComputeDevice, EngineOptions, KernelBackend, KvCacheDtype,
     WeightQuantization, WeightRounding,
 };
+use izar_common::wire::level::FEATURE_LEVEL_6;
 use izar_hub::HubModelRef;
 use izar_inference::sampling;
 use izar_scheduler::fleet::FleetView;
@@ -65,10 +66,11 @@ pub struct Deploy {
     replicas: Option<u32>,
     max_batch: Option<u32>,
     max_context: Option<u32>,
+    /// A new deployment takes free GPUs if they can run all its replicas, and otherwise the CPU.
     device: Option<ComputeDevice>,
     quant: Option<WeightQuantization>,
-    /// How a language model's weights are rounded to four bits. A deployment that begins to round is `calibrated` by
-    /// default.
+    /// How a language model's weights are rounded to four bits. A deployment that begins to round, or gets another
+    /// revision, is `calibrated` by default.
     rounding: Option<WeightRounding>,
     activations: Option<ActivationPrecision>,
     kernels: Option<KernelBackend>,
@@ -210,7 +212,7 @@ pub async fn deploy(
     let request = Deploy::read(&control, body).await?;
     let fleet = prepare_deployment(&control, &request).await?;
     let before = control.linearizable_config().await?;
-    let (desired, _) = build_deployment(&request, &before, &fleet)?;
+    let (desired, _) = desired_deployment(&control, &request, &before, &fleet)?;
     let new_options = request
         .options()
         .apply_to(&before.options_of(&desired.id))?;
@@ -218,7 +220,7 @@ pub async fn deploy(
     let after = preview::config_after(&control, &before, &desired, new_options);
 
     let Json(mut result) = control
-        .propose_deployment(|config| build_deployment(&request, config, &fleet))
+        .propose_deployment(|config| desired_deployment(&control, &request, config, &fleet))
         .await?;
     result.warnings = warnings::for_change(&before, &after, &fleet, &desired.id);
     let adapter_warning = control
@@ -227,8 +229,6 @@ pub async fn deploy(
         .state()
         .read(|state| warnings::for_adapters(state, &before, &desired));
     result.warnings.extend(adapter_warning);
-    let cpu_warning = free_gpus::warning(&request, &desired, &before, &fleet);
-    result.warnings.extend(cpu_warning);
     if is_retrying {
         let reset_rollout = before
             .rollouts
@@ -372,8 +372,22 @@ pub async fn remove_alias(
     }))
 }
 
-/// The deployment after the change: the existing one, or the defaults, with the fields that `request` sets. Also
-/// returns notes for the operator.
+/// The deployment to propose for a request. Also returns notes for the operator.
+fn desired_deployment(
+    control: &ControlApi,
+    request: &Deploy,
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+) -> Result<(Deployment, Vec<String>), Error> {
+    let (mut deployment, notes) = free_gpus::build_preferring_gpus(request, config, fleet)?;
+    let state = control.deps.raft.state();
+    if state.read(|state| state.shared_feature_level()) >= FEATURE_LEVEL_6 {
+        rounding::limit_loss(&mut deployment, config);
+    }
+    Ok((deployment, notes))
+}
+
+/// The existing deployment, or the defaults, with the fields that `request` sets. Also returns notes for the operator.
 fn build_deployment(
     request: &Deploy,
     config: &ReplicatedConfig,
@@ -391,6 +405,7 @@ fn build_deployment(
     });
     let mut engine = build_engine_options(request, &base.engine, model)?;
     engine.external = external::choose_engine(request, &base.engine, model, fleet)?;
+    engine.limits_rounding_loss &= engine.external.is_none();
     rounding::check_request(request.rounding, model)?;
     external::fill_defaults(
         request,
@@ -460,7 +475,7 @@ fn build_deployment(
         &mut deployment,
         config,
         fleet,
-    ));
+    )?);
     if let Some(old) = old {
         let mut requested = deployment.clone();
         // A rounding that follows from the new revision is not a change that the operator asked for.
@@ -524,6 +539,7 @@ fn build_engine_options(
         quant,
         // `rounding::choose` has the last word, once the precision is final.
         is_calibrated: quant.has_four_bits() && rounding == WeightRounding::Calibrated,
+        limits_rounding_loss: base.limits_rounding_loss,
         activations: request.activations.unwrap_or(base.activations),
         kernels: request.kernels.unwrap_or(base.kernels),
         cache: request.cache_type.unwrap_or(base.cache),

@@ -20,5 +20,6 @@ pub async fn show() -> Result<Json<DocumentReaderStatus>, Error> {
     Ok(Json(DocumentReaderStatus {
         confinement: SandboxRestrictions { seccomp, landlock },
         libreoffice: status.has_libreoffice,
+        allow_unconfined: status.allows_unconfined,
     }))
 }

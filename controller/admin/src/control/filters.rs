@@ -9,7 +9,7 @@ use izar_common::id::ProjectId;
 use izar_documents::word_list::{self, NormalizedWordList};
 use izar_state::access::filters::ProjectWordList;
 use izar_state::command::{Command, CommandRejection};
-use izar_state::filter::{FilterDirection, MAX_WORD_LIST_BYTES, WordList, WordListErrors};
+use izar_state::filter::{FilterDirection, MAX_WORD_LIST_BYTES, WordList};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -125,13 +125,16 @@ pub(super) async fn test(
 }
 
 fn parse_word_list(text: &str) -> Result<(NormalizedWordList, WordList), Error> {
-    let refuse =
-        |errors: WordListErrors| Error::Invalid(format!("the list was not accepted:\n{errors}"));
-    WordList::check_size(text).map_err(refuse)?;
+    WordList::check_size(text).map_err(refusal)?;
     let normalized = word_list::normalize(text);
     let list = WordList::parse_with_line_numbers(&normalized.text, &normalized.source_lines)
-        .map_err(refuse)?;
+        .map_err(refusal)?;
+    normalized.check_doubts().map_err(refusal)?;
     Ok((normalized, list))
+}
+
+fn refusal(errors: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("the list was not accepted:\n{errors}"))
 }
 
 pub(super) fn parse_project_id(name: &str) -> Result<ProjectId, Error> {

@@ -51,14 +51,12 @@ pub(super) async fn allow(
     Path((provider, project)): Path<(String, String)>,
     body: UnreadJsonBody<AllowProviderRequest>,
 ) -> ProviderListResult {
-    let AllowProviderRequest { documents } = read_json(body).await?;
-    set_access(
-        &control,
-        provider,
-        &project,
-        Some(ProviderAccess { documents }),
-    )
-    .await
+    let request: AllowProviderRequest = read_json(body).await?;
+    let access = ProviderAccess {
+        documents: request.documents,
+        real_numbers: request.real_numbers.then_some(true),
+    };
+    set_access(&control, provider, &project, Some(access)).await
 }
 
 pub(super) async fn deny(
@@ -127,6 +125,7 @@ fn describe(control: &ControlApi, config: &ReplicatedConfig) -> Vec<ProviderView
         let allowed = ProviderPermission {
             project: project.clone(),
             documents: access.documents,
+            real_numbers: !access.hides_numbers(),
         };
         providers
             .entry(provider.clone())

@@ -9,16 +9,18 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::Response;
 use izar_common::chat::TokenId;
-use izar_common::image::is_placeholder;
+use izar_common::image::{AttachmentSource, is_placeholder};
 use izar_gateway::body;
 use izar_gateway::dialect::ApiDialect;
 use izar_gateway::request::{AuthorizedRequest, parse_query};
+use izar_inference::auth::ApiCaller;
 use izar_inference::budget::MemoryAndThreadBudget;
 use izar_inference::error::Error;
 use izar_inference::input::{GenerationOptions, InferenceRequest, Prompt};
 use izar_inference::memory::TOKENIZER_BYTES_PER_INPUT_BYTE;
 use izar_inference::models::{self, ModelResolver, ResolvedModel};
 use izar_inference::{InferenceService, admit};
+use izar_state::access::policy::ApiOperationScope;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -147,6 +149,7 @@ pub async fn tokenize(
         return_token_strs,
     } = parse_tokenize_request(&request.body)?;
     prompt_request.model = model_name_or_default(&deps, &request, Some(prompt_request.model))?;
+    check_uploads_readable(&deps, &request.caller, &prompt_request.prompts)?;
     let (model, prompt, _memory) = deps
         .inference
         .preview_prompt(&request.caller, prompt_request)
@@ -154,6 +157,31 @@ pub async fn tokenize(
     let bytes = admit::prompt_bytes(&prompt);
     let work = move || encode_prompt(&model, &prompt, add_special_tokens, return_token_strs);
     run_offloaded(&deps, &request, bytes, work).await
+}
+
+/// Tokens show an upload's text as it is. So in a project with a word list, they need a key that may download it.
+fn check_uploads_readable(
+    deps: &TokenizerRouteDeps,
+    caller: &ApiCaller,
+    prompts: &[Prompt],
+) -> Result<(), Error> {
+    let names_upload = |prompt: &Prompt| match prompt {
+        Prompt::Chat(chat) => admit::images::all_attachments(&chat.messages)
+            .any(|attachment| matches!(attachment.source, AttachmentSource::File(_))),
+        Prompt::Text(_) | Prompt::Tokens(_) => false,
+    };
+    if prompts.iter().any(names_upload)
+        && !caller.is_allowed(ApiOperationScope::Files)
+        && deps
+            .models
+            .config()
+            .filters
+            .contains_key(&caller.project.id)
+    {
+        let what = "the operation `files`, which the tokens of an upload need in a project with a word list";
+        return Err(Error::OutOfScope { what: what.into() });
+    }
+    Ok(())
 }
 
 /// Handles `POST /detokenize`.

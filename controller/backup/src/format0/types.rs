@@ -236,6 +236,7 @@ impl From<Format0EngineOptions> for EngineOptions {
             external: None,
             draft: None,
             is_calibrated: false,
+            limits_rounding_loss: false,
             max_batch: old.max_batch,
             max_context: old.max_context,
             threads: old.threads,

@@ -1,7 +1,12 @@
 //! Decoded pixels, and rotating and scaling them.
 
+use image::ExtendedColorType;
+use image::codecs::jpeg::JpegEncoder;
 use izar_common::image::ImageSize;
 use izar_vision::{ResampleFilter, ResampleRounding};
+
+/// High enough to keep small print as legible as it was.
+const JPEG_QUALITY: u8 = 92;
 
 /// An image in RGB.
 #[derive(Clone, PartialEq, Eq)]
@@ -75,6 +80,16 @@ impl DecodedPicture {
         encoder
             .write_header()
             .and_then(|mut writer| writer.write_image_data(&self.rgb))
+            .expect("the pixels have this size");
+        file
+    }
+
+    /// Panics if a side has more than 65,535 pixels, which no JPEG or WebP image has.
+    pub(super) fn to_jpeg(&self) -> Vec<u8> {
+        let ImageSize { width, height } = self.size;
+        let mut file = Vec::new();
+        JpegEncoder::new_with_quality(&mut file, JPEG_QUALITY)
+            .encode(&self.rgb, width, height, ExtendedColorType::Rgb8)
             .expect("the pixels have this size");
         file
     }

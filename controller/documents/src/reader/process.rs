@@ -9,14 +9,20 @@ use nix::unistd::Pid;
 
 use super::lifetime::{self, Janitor};
 use super::{
-    FILE_REFUSED_EXIT_CODE, LibreOfficePaths, MAX_READER_CPU_SECONDS, MAX_READER_MEMORY_BYTES,
-    READER_PROGRAM_NAME, ReaderProcessTask, libreoffice, sandbox,
+    ALLOW_UNCONFINED_ENV, FILE_REFUSED_EXIT_CODE, LibreOfficePaths, MAX_READER_CPU_SECONDS,
+    MAX_READER_MEMORY_BYTES, READER_PROGRAM_NAME, ReaderProcessTask, UNCONFINED_EXIT_CODE,
+    libreoffice, sandbox,
 };
 use crate::document::{self, DocumentContent, DocumentFormat, MAX_DOCUMENT_TEXT_BYTES, scan};
 use crate::{audio, image};
 
 /// The largest file that LibreOffice may write to its scratch folder.
 const MAX_SCRATCH_FILE_BYTES: u64 = 512 << 20;
+
+/// A restriction that the sandbox needs, and that this kernel, unit or container does not offer.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct MissingRestriction(&'static str);
 
 /// Does the task in the first argument. If a second one gives the id of its parent, it ends with that process. Call it
 /// before any thread is started.
@@ -56,22 +62,45 @@ pub fn main() -> anyhow::Result<()> {
         lifetime::clean_up(Pid::from_raw(*reader), scratch);
     }
 
-    let result = run_task(task, file).map_err(|error| format!("{error:#}"));
+    let (status, output) = match run_task(task, file) {
+        Ok(output) => (0, output),
+        Err(error) if error.is::<MissingRestriction>() => {
+            (UNCONFINED_EXIT_CODE, error.to_string().into_bytes())
+        }
+        Err(error) => (FILE_REFUSED_EXIT_CODE, format!("{error:#}").into_bytes()),
+    };
     let mut stdout = std::io::stdout();
-    stdout.write_all(result.as_deref().unwrap_or_else(String::as_bytes))?;
+    stdout.write_all(&output)?;
     stdout.flush()?;
-    std::process::exit(if result.is_ok() {
-        0
+    std::process::exit(status)
+}
+
+/// Fails if a restriction has not taken effect, unless the operator has consented.
+fn require(has_effect: bool, restriction: &'static str) -> Result<(), MissingRestriction> {
+    if has_effect || std::env::var_os(ALLOW_UNCONFINED_ENV).is_some() {
+        Ok(())
     } else {
-        FILE_REFUSED_EXIT_CODE
-    })
+        Err(MissingRestriction(restriction))
+    }
 }
 
 fn run_task(task: ReaderProcessTask, mut file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+    let mut skipped_conversion = None;
     if let ReaderProcessTask::Document(_, _, Some(conversion)) = &task {
-        file = convert(conversion, file)?;
+        match convert(conversion, &file) {
+            Ok(converted) => file = converted.unwrap_or(file),
+            // Our own readers may still know the format.
+            Err(error) if error.is::<MissingRestriction>() => skipped_conversion = Some(error),
+            Err(error) => return Err(error),
+        }
     }
     let sandbox_status = sandbox::restrict_fully();
+    if !matches!(
+        task,
+        ReaderProcessTask::Probe | ReaderProcessTask::Janitor { .. }
+    ) {
+        require(sandbox_status.seccomp, "seccomp")?;
+    }
     match task {
         ReaderProcessTask::Probe => Ok(serde_json::to_vec(&sandbox_status)?),
         ReaderProcessTask::Janitor { .. } => Ok(Vec::new()),
@@ -81,11 +110,13 @@ fn run_task(task: ReaderProcessTask, mut file: Vec<u8>) -> anyhow::Result<Vec<u8
             let header = serde_json::to_vec(&(&image.views, image.tokens))?;
             Ok([&header[..], b"\n", &image.pixels].concat())
         }
+        ReaderProcessTask::Pixels => Ok(image::reencode(&file)?),
         ReaderProcessTask::Recording => {
             audio::decode(file).map_err(|error| anyhow::anyhow!("{error}"))
         }
         ReaderProcessTask::Document(named_format, scan_policy, _) => {
-            to_json(&document::read(named_format, scan_policy, &file)?)
+            let content = document::read(named_format, scan_policy, &file);
+            to_json(&content.map_err(|error| skipped_conversion.unwrap_or_else(|| error.into()))?)
         }
         ReaderProcessTask::Page(page) => Ok(scan::page_to_png(&file, page)?.unwrap_or_default()),
         ReaderProcessTask::Transcript => {
@@ -108,7 +139,8 @@ fn to_json(content: &DocumentContent) -> anyhow::Result<Vec<u8>> {
     Ok(json)
 }
 
-fn convert(conversion: &LibreOfficePaths, file: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+/// Returns `None` if the file is to be read as it is.
+fn convert(conversion: &LibreOfficePaths, file: &[u8]) -> anyhow::Result<Option<Vec<u8>>> {
     let LibreOfficePaths {
         installation,
         scratch,
@@ -118,16 +150,19 @@ fn convert(conversion: &LibreOfficePaths, file: Vec<u8>) -> anyhow::Result<Vec<u
         scratch: scratch.clone(),
     };
     let _janitor = Janitor::start(READER_PROGRAM_NAME, &serde_json::to_string(&cleanup)?)?;
-    sandbox::restrict_for_conversion(installation, scratch);
-    let format = DocumentFormat::detect_binary(&file)?.unwrap_or_default();
+    let sandbox_status = sandbox::restrict_for_conversion(installation, scratch);
+    require(sandbox_status.seccomp, "seccomp")?;
+    // From here on, files can be opened. Only Landlock keeps a parser from the controller's keys.
+    require(sandbox_status.landlock, "Landlock")?;
+    let format = DocumentFormat::detect_binary(file)?.unwrap_or_default();
     // Outlook saves emails in the container of Office 97.
     if format == DocumentFormat::Msg {
-        return Ok(file);
+        return Ok(None);
     }
-    match libreoffice::convert(installation, scratch, format, &file) {
+    match libreoffice::convert(installation, scratch, format, file) {
         // Its values can still be read, with a warning.
-        Err(_) if format == DocumentFormat::Xls => Ok(file),
-        converted => converted,
+        Err(_) if format == DocumentFormat::Xls => Ok(None),
+        converted => converted.map(Some),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! seccomp leaves our own readers only their pipes and memory. LibreOffice has to open files, so Landlock
 //! limits it to its installation and a scratch folder. Neither needs privileges or namespaces, which
-//! systemd units and containers forbid. What the kernel lacks is skipped, and `izar doctor` reports it.
+//! systemd units and containers forbid. The caller learns which of them the kernel lacks.
 //!
 //! Restrictions apply to the calling thread and to what it starts, and cannot be lifted.
 

@@ -5,6 +5,9 @@ use super::WordListLineAmbiguity;
 pub const DOUBLE_QUOTES: [char; 3] = ['"', '“', '”'];
 const WORD_LIST_SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|', '｜'];
 const FILTER_ACTION_KEYWORDS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
+/// After a comma, these end one name.
+const NAME_SUFFIXES: [&str; 7] = ["Inc", "Ltd", "LLC", "LLP", "Corp", "Jr", "Sr"];
+const CONJUNCTIONS: [&str; 3] = [" and ", " or ", " & "];
 const PII_KIND_NAMES: [&str; 4] = ["id-number", "bank-card", "mobile-number", "email-address"];
 
 #[derive(Default)]
@@ -109,6 +112,8 @@ pub fn is_ambiguous(term: &str) -> bool {
                 before.chars().nth(1).and(after.nth(1)).is_some()
             }
             Some('-' | '–' | '—') => before.ends_with(' ') || rest.starts_with("——"),
+            Some(',') if NAME_SUFFIXES.contains(&rest[1..].trim_matches([' ', '.'])) => false,
+            Some(' ') if joins_names(before, rest) => true,
             Some(',' | ':') => after.next() == Some(' ') || before.ends_with(is_chinese),
             Some(' ' | '\u{a0}' | '\u{3000}' | '/' | '／' | '\\' | '。') => {
                 let is_beside_chinese =
@@ -119,6 +124,14 @@ pub fn is_ambiguous(term: &str) -> bool {
             _ => false,
         }
     })
+}
+
+/// Whether a conjunction begins `rest` and stands between capitalized words, as in `Ann Lee and Bob Ray`.
+fn joins_names(before: &str, rest: &str) -> bool {
+    let last_word = before.rsplit(' ').next().unwrap_or_default();
+    let after = CONJUNCTIONS.iter().find_map(|word| rest.strip_prefix(word));
+    last_word.starts_with(char::is_uppercase)
+        && after.is_some_and(|after| after.starts_with(char::is_uppercase))
 }
 
 /// Whether a line looks like a regular expression, or like Grok's `%{MOBILE}`.

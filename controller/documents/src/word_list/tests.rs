@@ -21,18 +21,11 @@ fn a_typed_or_pasted_list_gives_its_terms_and_a_warning() {
         ("1、并购方案、夜莺", "line 2: numbering"),
         ("①并购方案\n2. 夜莺", "lines 2, 3: numbering"),
         ("并购方案 # 新增，待定\n夜莺//旧", "lines 2, 3: a comment"),
-        (
-            "并购方案\t法务部\n夜莺\t研发部",
-            "lines 2, 3: columns; only column 1",
-        ),
-        ("并购方案,高\n夜莺,中", "lines 2, 3: columns; only column 1"),
-        (
-            "1\t机密\t并购方案\t\n2\t机密\t夜莺\t备注",
-            "lines 2, 3: columns; only column 3",
-        ),
+        ("1\t并购方案\t\n2\t夜莺\t", "lines 2, 3: numbering"),
     ] {
         let normalized = normalize(&format!("[a] block\n{terms}"));
         assert_eq!(normalized.text, CLEAN, "{terms}");
+        normalized.check_doubts().unwrap();
         assert!(
             normalized.warnings()[0].starts_with(warning),
             "{normalized:?}"
@@ -55,15 +48,16 @@ fn a_typed_or_pasted_list_gives_its_terms_and_a_warning() {
 #[test]
 fn a_strict_list_keeps_its_bytes() {
     let list = "\u{feff}# a, b\r\n[a] refuse \"No, see # 5\"\r\n\r\n C#\n163.com\n3.5 mg\n1,000,000\n\
-        (010) 5550\nhttps://a.example\n平等\nC++\nstock tip,\n\"保本，高收益\"\n“1. 夜莺 # 计划”";
+        (010) 5550\nhttps://a.example\n平等\nC++\nAcme, Inc.\nmergers and acquisitions\nstock tip,\n\"保本，高收益\"\n“1. 夜莺 # 计划”";
     let normalized = normalize(&decode(list.as_bytes(), None).unwrap());
     assert_eq!((&*normalized.text, normalized.warnings()), (list, vec![]));
 }
 
 #[test]
-fn an_ambiguous_line_stays_whole_and_is_named() {
+fn a_doubtful_line_is_named_and_refused_until_it_has_quotes() {
     for term in [
-        "Acme, Inc.",
+        "Ann Lee, Bob Ray",
+        "Ann Lee and Bob Ray",
         "Room #5",
         "2.merger",
         "2 merger",
@@ -86,11 +80,30 @@ fn an_ambiguous_line_stays_whole_and_is_named() {
             normalized.describe_ambiguities()[0].starts_with("line 2: perhaps"),
             "{term}"
         );
+        assert!(normalized.check_doubts().is_err(), "{term}");
+        let quoted = normalize(&format!("[a] block\n\"{term}\""));
+        assert!(quoted.check_doubts().is_ok(), "{term}");
+        normalize(&format!("[allow]\n{term}"))
+            .check_doubts()
+            .unwrap();
     }
     assert_eq!(
         normalize("[allow]\n你好，夜莺").text,
         "[allow]\n\"你好，夜莺\"\n"
     );
+}
+
+#[test]
+fn a_table_is_refused_if_its_other_columns_could_be_terms() {
+    for rows in [
+        "Ann Lee\tBob Ray\nCy Wu\tDee Li",
+        "并购方案,高\n夜莺,中",
+        "1\t机密\t并购方案\t\n2\t机密\t夜莺\t备注",
+    ] {
+        let doubts = normalize(&format!("[a] block\n{rows}")).check_doubts();
+        let doubts = doubts.unwrap_err().to_string();
+        assert!(doubts.starts_with("lines 2, 3: columns"), "{doubts}");
+    }
 }
 
 #[test]
@@ -166,7 +179,7 @@ fn letters_are_never_dropped_silently_and_a_second_pass_keeps_the_terms() {
             "{list:?}"
         );
         assert!(
-            terms(&once.text) == terms(&list) || !once.warnings().is_empty(),
+            terms(&once.text) == terms(&list) || !once.describe_ambiguities().is_empty(),
             "{list:?}"
         );
         assert_eq!(

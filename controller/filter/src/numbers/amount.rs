@@ -5,9 +5,9 @@ use std::ops::Range;
 use super::PiiKind;
 use crate::view::ZeroPaddedPartialText;
 
-/// These stand before or after a figure. `narrow` turns all currency signs into `$`.
+/// These stand before or after a figure. `narrow` turns all currency signs but the dollar's into `¥`.
 const CURRENCY_WORDS: &[&str] = &[
-    "$",
+    "¥",
     "人民币",
     "港币",
     "美金",
@@ -81,6 +81,7 @@ pub fn is_amount(view: &ZeroPaddedPartialText<'_>, digits: Range<usize>, kind: P
     let is_one_group = view.digit_count(digits.start) == digits.len();
     // In `500 RMB 138…`, the currency belongs to the figure before it.
     let follows_currency = word_before(view, digits.start, CURRENCY_WORDS)
+        .or_else(|| dollar_sign_before(view, digits.start, end))
         .is_some_and(|start| !view.before(before_space(view, start)).is_ascii_digit());
     let colon = word_before(view, digits.start, &[":", "：", "为", "是"]).unwrap_or(digits.start);
     let has_label = word_before(view, colon, AMOUNT_LABELS).is_some();
@@ -101,6 +102,15 @@ pub fn is_amount(view: &ZeroPaddedPartialText<'_>, digits: Range<usize>, kind: P
         || has_currency
         || has_measure
         || is_one_group && (follows_currency || has_label && has_decimals)
+}
+
+/// Where the dollar sign of an amount stands. The sign also ends a pattern, separates fields and encloses a formula. So
+/// it counts only before a figure, alone or after a country's letters as in `HK$`, and without a second one after it.
+fn dollar_sign_before(view: &ZeroPaddedPartialText<'_>, start: usize, end: usize) -> Option<usize> {
+    let sign = word_before(view, start, &["$"])?;
+    let word = view.slice(view.run_start(sign, |byte| byte.is_ascii_alphabetic())..sign);
+    let is_country = word.len() <= 2 && word.iter().all(u8::is_ascii_uppercase);
+    (is_country && view.at(end) != b'$').then_some(sign)
 }
 
 /// Whether the currency that ends at `end` belongs to no word or figure after it.

@@ -192,6 +192,10 @@ impl DigitGroups {
             self.is_wrapped = true;
             return Some(end + wrap.len());
         }
+        // A regular expression makes a separator optional.
+        if matches!(view.at(end), b' ' | b'-') && view.at(end + 1) == b'?' {
+            return Some(end + 2);
+        }
         let next = (end..=end + MAX_DIGIT_GAP_BYTES).find(|offset| !is_gap(view.at(*offset)))?;
         self.line_break_gaps += usize::from(view.slice(end..next).contains(&b'\n'));
         (view.at(end) == b'-' || !is_date(view, next)).then_some(next)

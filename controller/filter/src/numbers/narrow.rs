@@ -87,7 +87,7 @@ impl AsciiFoldedText {
             let at = next + skipped;
             let raw = text[at..].chars().next().expect("a character begins here");
             let decoded = match raw {
-                '\\' | '%' | '&' | '=' => unescape(&text[at..], is_end, is_enabled),
+                ..='\x7f' => unescape(&text[at..], is_end, is_enabled),
                 _ => Some((raw, raw.len_utf8())),
             };
             let Some((c, length)) = decoded else {
@@ -168,8 +168,9 @@ fn unescape(
 #[inline]
 fn find_change(bytes: &[u8]) -> Option<usize> {
     // Everything but ASCII, continuation bytes, and U+4000 to U+9FFF, which are Chinese.
-    let may_change =
-        |byte: u8| escape::is_mark(byte) | ((byte >= 0xc0) & (byte.wrapping_sub(0xe4) > 5));
+    let may_change = |byte: u8| {
+        escape::may_begin_escape(byte) | ((byte >= 0xc0) & (byte.wrapping_sub(0xe4) > 5))
+    };
     let mut start = 0;
     while let Some(block) = bytes[start..].first_chunk::<18>() {
         let mut marks = [0; 16];
@@ -207,7 +208,10 @@ fn normalize_char(c: char) -> Option<char> {
         '（' => '(',
         '）' => ')',
         '×' => 'x',
-        '¥' | '￥' | '＄' | '€' | '£' => '$',
+        '＄' => '$',
+        '¥' | '￥' | '€' | '£' => '¥',
+        escape::COLOUR_CODE => return None,
+        escape::PATTERN_GAP => ' ',
         '\u{2010}'..='\u{2013}' | '−' | '－' | '﹣' => '-',
         '—' | '·' | '•' | '・' => ' ',
         _ if !c.is_ascii() && c.is_whitespace() => ' ',

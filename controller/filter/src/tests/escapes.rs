@@ -143,7 +143,8 @@ fn one_layer_beyond_the_limit_is_refused() {
 fn long_runs_of_marks_pass_unchanged() {
     let list = list(NAMES);
     for piece in [
-        "%", "%25", "%3", "&", "&#", "&#48", "&amp;", "\\", r"\u", "%5C", "=", "%E5",
+        "%", "%25", "%3", "&", "&#", "&#48", "&amp;", "\\", r"\u", "%5C", "=", "%E5", "[", "[ ",
+        "[1;", "\x1b[", r"\s",
     ] {
         let text = piece.repeat(40_000 / piece.len());
         assert!(
@@ -193,4 +194,73 @@ fn a_guard_reads_the_names_in_a_web_form() {
         apply_changes_to_original(text, &changed),
         "to=*&via=New+York&sum=a+b"
     );
+}
+
+#[test]
+fn colour_codes_and_patterns_hide_no_value() {
+    let list = list(&format!("{NAMES}\n[b] mask id-number"));
+    for text in [
+        "Holder: \x1b[31mAda Lee\x1b[0m",
+        "A\x1b[01;31m\x1b[Kda Le\x1b[m\x1b[Ke",
+        "\x1b(B\x1b[38;5;196m13812345678\x1b[0m",
+        "138\x1b[1m12\x1b[0m345678",
+        r"\u001b[1;31mAda Lee \\u001b[0m",
+        r"\033[31mAda Lee",
+        r"\x1b[31mnancy",
+        r"\e[31mnancy",
+        r"\u{1b}[31mnancy",
+        "%1B%5B31mnancy",
+        "[31mnancy[0m",
+        "^13812345678$",
+        "'^(13812345678)$'",
+        "Lee$13812345678",
+        "$13812345678$",
+        r"^Ada\sLee$",
+        r"\bAda\s+Lee\b",
+        r"\AAda\W{1,3}Lee\z",
+        r"\QAda Lee\E",
+        r"[Aa]da[[:space:]]*[Ll]ee",
+        r"138\s?1234\s?5678",
+        r"138[- ]?1234[\s-]?5678",
+        r"138\-1234\-5678",
+        "138-?1234-?5678",
+        r"li\.wei@qq\.com",
+        r"\x{591c}\x{83ba}",
+    ] {
+        for seed in 0..20 {
+            let mut random = StdRng::seed_from_u64(seed);
+            let mut text = text.to_owned();
+            if seed % 2 == 1 {
+                text = encode(&text, false, &mut random);
+            }
+            let pieces: Vec<_> = text
+                .split_inclusive(|_| random.random_ratio(1, 3))
+                .collect();
+            let (shown, findings) = stream(&list, TextSyntax::Plain, &pieces);
+            assert_eq!(findings.counts.get(&0), Some(&1), "seed {seed}: {text:?}");
+            let (whole, _) = stream(&list, TextSyntax::Plain, &[&text]);
+            assert_eq!(shown.concat(), whole.concat(), "seed {seed}: {text:?}");
+        }
+    }
+}
+
+#[test]
+fn markup_stays_around_a_mask_and_swallows_no_value() {
+    for (text, expected) in [
+        ("\x1b[31mAda Lee\x1b[0m", "\x1b[31m*** ***\x1b[0m"),
+        (r"^Ada\s+Lee$", r"^***\s+***$"),
+        ("\x1b[13812345678m", "\x1b[***********m"),
+        (r"DOMAIN\sam@qq.com", r"DOMAIN\***@**.***"),
+        ("[Ada Lee] [13812345678]", "[*** ***] [***********]"),
+        ("$13812345678 US$13812345678", "$13812345678 US$13812345678"),
+    ] {
+        assert_eq!(check_with(NAMES, TextSyntax::Plain, text).0, expected);
+    }
+}
+
+#[test]
+fn a_guard_reads_through_markup_but_keeps_paths_and_arrays() {
+    assert_eq!(decode("\x1b[31mAda\\sLee"), " Ada Lee");
+    let plain = r"C:\Windows\DATA\sam [ ] rate(x[5m])";
+    assert_eq!(decode(plain), plain);
 }

@@ -50,7 +50,7 @@ impl FoldedText {
         while let Some(raw) = rest.chars().next() {
             let decoded = match (raw, decoding) {
                 ('\\', EscapeDecodingMode::Json) => unescape_json(rest, is_end),
-                ('\\' | '%' | '&' | '=', EscapeDecodingMode::All) => {
+                (..='\x7f', EscapeDecodingMode::All) if escape::may_begin_escape(raw as u8) => {
                     escape::decode_at_start(rest, is_end, &escape::never_literal)
                         .map(|escape| (escape.c, escape.bytes))
                 }

@@ -6,7 +6,7 @@ use super::history::ConversationHistory;
 use crate::InferenceService;
 use crate::contexts::PendingConversationExchange;
 use crate::error::Error;
-use crate::gate::{ContentGateResult, GatedTextPurpose, ModelLocation};
+use crate::gate::{ContentGateResult, GatedTextPurpose};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 
@@ -20,7 +20,7 @@ pub async fn assemble_prompt(
     let purpose = if request.options.is_document_scan {
         GatedTextPurpose::Indexing
     } else {
-        GatedTextPurpose::Chat(ModelLocation::of(model))
+        GatedTextPurpose::Chat(inference.location_of(model, &request.caller.project.id))
     };
     let gate = inference
         .content_gate(

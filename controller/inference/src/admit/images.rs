@@ -278,6 +278,26 @@ pub(super) async fn find_stored_file(
     Ok(item)
 }
 
+/// Writes an image's pixels to a new file, for a provider. Metadata, thumbnails and further frames may hold text that
+/// no word list has seen.
+pub(super) async fn reencode(
+    inference: &InferenceService,
+    caller: &ApiCaller,
+    field: &str,
+    file: &[u8],
+    memory: &mut MemoryReservation,
+) -> Result<Bytes, Error> {
+    let readers = &inference.budget.pools.image_readers;
+    let _reader_permit = readers.acquire(&caller.tenant).await?;
+    let reserve = |bytes| memory.grow(bytes).map_err(Error::from);
+    match izar_documents::reader::reencode_image(file, reserve).await {
+        Err(Error::Invalid { message, .. }) => {
+            Err(Error::invalid(field, format!("`{field}`: {message}")))
+        }
+        encoded => encoded.map(Bytes::from),
+    }
+}
+
 /// Replaces each image of a message by a note, for a model that reads only text.
 pub(super) fn replace_with_notes(
     model: &ResolvedModel,

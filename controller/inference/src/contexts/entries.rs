@@ -191,7 +191,7 @@ impl InferenceService {
         let word_list_check = gate_result.word_list_check.as_ref();
         let mut details = TurnRequestAuditDetails {
             sources: sources.into_iter().collect(),
-            filter: word_list_check.map(|word_list_check| word_list_check.version),
+            filter: word_list_check.and_then(|word_list_check| word_list_check.version),
             hits: word_list_check
                 .map(WordListWithPromptFindings::hits)
                 .unwrap_or_default(),

@@ -118,7 +118,7 @@ impl RequestContentGate {
             }
             // Findings are valid only for the version of the word list that produced them.
             for (version, findings) in &options.withheld_findings {
-                if *version == word_list_check.version {
+                if Some(*version) == word_list_check.version {
                     word_list_check.findings.merge(findings);
                 }
             }

@@ -53,7 +53,7 @@ pub fn mask_texts(
         // Only a provider's exact values are masked. A local model must be able to repeat them.
         if let Some(masker) = masker
             .as_deref_mut()
-            .filter(|candidate| candidate.location == ModelLocation::Provider)
+            .filter(|candidate| candidate.location != ModelLocation::Local)
         {
             texts.visit(&mut |position, text| {
                 Ok(masker
@@ -158,7 +158,7 @@ impl PromptMasker {
         location: ModelLocation,
     ) -> Box<Self> {
         let pseudonymizes =
-            location == ModelLocation::Provider && word_list_check.list.pseudonymizes();
+            location != ModelLocation::Local && word_list_check.list.pseudonymizes();
         Box::new(Self {
             word_list_check,
             pseudonyms: pseudonymizes.then(new_pseudonym_table),

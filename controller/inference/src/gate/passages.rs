@@ -1,4 +1,4 @@
-//! The checks that a chat needs while it searches a knowledge base, before its prompt is complete.
+//! The checks of what a search finds in a knowledge base: before it enters a prompt, and before a client reads it.
 
 use std::slice;
 
@@ -6,6 +6,7 @@ use izar_common::chat::ChatMessage;
 use izar_state::filter::{
     FilterDirection, FilterFindings, TextFilter, TextSyntax, check_escape_depth,
 };
+use serde_json::{Map, Value};
 
 use super::walk::RequestTextsToCheck;
 use super::{CONTENT_FILTER_OMISSION_KIND, RequestContentGate, masker};
@@ -13,6 +14,7 @@ use crate::error::Error;
 use crate::guards::{GuardInputContent, GuardVerdict};
 use crate::input::GenerationOptions;
 use crate::offload::offload_if_large;
+use crate::output::PassageSearchHit;
 
 impl RequestContentGate {
     /// Whether the gate will keep a question from the model. No findings are counted.
@@ -42,23 +44,50 @@ impl RequestContentGate {
                     .omissions
                     .add(&format!("sources[{at}]"), CONTENT_FILTER_OMISSION_KIND);
                 let masker = self.masker.as_ref();
+                let version = masker.and_then(|masker| masker.word_list_check.version);
                 options
                     .withheld_findings
-                    .extend(masker.map(|masker| (masker.word_list_check.version, findings)));
+                    .extend(version.map(|version| (version, findings)));
             }
         }
     }
 
-    /// Checks and rewrites parts of a prompt that are sent back with the answer, so both directions of the word list
-    /// apply. A text that the list would stop becomes `*`, and all do if the guard blocks them. No findings are
-    /// counted.
-    pub async fn check_quotations(&self, mut texts: Vec<&mut String>) -> Result<(), Error> {
+    /// Checks and rewrites all that a client reads of some sources, and of the query that is shown with them. Both
+    /// directions of the word list apply. A text that the list would stop becomes `*`, and all do if the guard blocks
+    /// them. No findings are counted.
+    pub async fn check_sources(
+        &self,
+        sources: &mut [PassageSearchHit],
+        query: Option<&mut String>,
+    ) -> Result<(), Error> {
         if self.has_no_checks() {
             return Ok(());
         }
+        for source in sources.iter_mut() {
+            self.mask_keys_and_numbers(&mut source.attributes);
+        }
+        let texts = sources.iter_mut().flat_map(client_texts).chain(query);
+        self.check_quotations(texts.collect()).await
+    }
+
+    /// A masked number becomes a string.
+    fn mask_keys_and_numbers(&self, attributes: &mut Map<String, Value>) {
+        for (key, mut value) in std::mem::take(attributes) {
+            if let Value::Number(number) = &value {
+                let digits = number.to_string();
+                let masked = self.mask_quotation(&digits);
+                if masked != digits {
+                    value = masked.into();
+                }
+            }
+            attributes.insert(self.mask_quotation(&key), value);
+        }
+    }
+
+    async fn check_quotations(&self, mut texts: Vec<&mut String>) -> Result<(), Error> {
         offload_if_large(texts.iter().map(|text| text.len()).sum(), || {
             for text in &mut texts {
-                **text = self.mask_quotation(text).unwrap_or_else(|| "*".to_owned());
+                **text = self.mask_quotation(text);
             }
         });
         let Some(guard_check) = &self.guard_check else {
@@ -84,7 +113,12 @@ impl RequestContentGate {
         Ok(())
     }
 
-    fn mask_quotation(&self, text: &str) -> Option<String> {
+    fn mask_quotation(&self, text: &str) -> String {
+        self.mask_unless_stopped(text)
+            .unwrap_or_else(|| "*".to_owned())
+    }
+
+    fn mask_unless_stopped(&self, text: &str) -> Option<String> {
         check_escape_depth(text).ok()?;
         let Some(masker) = &self.masker else {
             return Some(text.to_owned());
@@ -117,4 +151,20 @@ impl RequestContentGate {
             .is_some()
             .then_some(word_list_check.findings)
     }
+}
+
+/// All that a client reads of a source.
+fn client_texts(source: &mut PassageSearchHit) -> impl Iterator<Item = &mut String> {
+    let attributes = source
+        .attributes
+        .values_mut()
+        .filter_map(|value| match value {
+            Value::String(text) => Some(text),
+            _ => None,
+        });
+    attributes.chain(&mut source.passage.subject).chain([
+        &mut source.filename,
+        &mut source.passage.heading,
+        &mut source.passage.text,
+    ])
 }

@@ -1,7 +1,5 @@
 //! The table of which checks apply to each use of a text. Pure.
 
-use crate::models::ResolvedModel;
-
 /// What a text is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GatedTextPurpose {
@@ -15,6 +13,8 @@ pub enum GatedTextPurpose {
     Search(ModelLocation),
     /// What a knowledge base sends to its own models: scans, passages, and queries that have passed the gate.
     Indexing,
+    /// The passages that a direct search returns.
+    SearchResults,
     /// The hint for a transcription.
     Transcription,
     Training,
@@ -26,7 +26,8 @@ pub enum GatedTextPurpose {
 pub enum ModelLocation {
     /// Exact values stay as they are, and `pseudonymize` does nothing.
     Local,
-    Provider,
+    /// With `hides_numbers`, personal numbers get placeholders even if no word list says so.
+    Provider { hides_numbers: bool },
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +63,7 @@ impl GatedTextPurpose {
                 GuardCheckScope::PromptAndAnswer,
                 location,
             ),
-            Self::ConversationEntry | Self::Moderation => (
+            Self::ConversationEntry | Self::Moderation | Self::SearchResults => (
                 WordListEnforcementMode::Enforced,
                 GuardCheckScope::PromptAndAnswer,
                 ModelLocation::Local,
@@ -99,10 +100,7 @@ impl GatedTextPurpose {
 }
 
 impl ModelLocation {
-    pub fn of(model: &ResolvedModel) -> Self {
-        match model.hosted {
-            Some(_) => Self::Provider,
-            None => Self::Local,
-        }
+    pub(super) fn hides_numbers(self) -> bool {
+        matches!(self, Self::Provider { hides_numbers } if hides_numbers)
     }
 }

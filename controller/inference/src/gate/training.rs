@@ -77,7 +77,10 @@ impl TrainingFileWordFilter {
             }
         }
         TrainingFileWordFilterHits {
-            version: self.prompt_check.version,
+            version: self
+                .prompt_check
+                .version
+                .expect("only a provider has checks without a list"),
             hits,
         }
     }

@@ -6,17 +6,17 @@ use izar_common::chat::{ChatMessage, Conversation, MessageRole};
 use izar_inference::admit::history;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
-use izar_inference::gate::{GatedTextPurpose, ModelLocation, RequestContentGate};
+use izar_inference::gate::{GatedTextPurpose, RequestContentGate};
 use izar_inference::input::{GenerationOptions, RetrievalOptions};
 use izar_inference::models::ResolvedModel;
 use izar_inference::output::{PassageSearchHit, RetrievedPassages};
 use izar_inference::parts::{self, prepend};
 use izar_inference::request_context::RequestContext;
-use serde_json::Value;
 
 use super::follow_up::MAX_EARLIER_QUESTIONS;
 use super::ingest::count_tokens;
-use super::{KnowledgeService, internal_error, search};
+use super::search::search;
+use super::{KnowledgeService, internal_error};
 
 const GROUNDING_INSTRUCTION: &str = "Answer from the sources above, in the language of the question. Cite a source by its number, like [1]. If the sources do not have the answer, say so.\n\nQuestion: ";
 
@@ -48,7 +48,9 @@ pub async fn add_retrieved_passages(
     if question.content.trim().is_empty() && !question.attachments.is_empty() {
         return Ok(RetrievedPassages::default());
     }
-    let location = ModelLocation::of(&model);
+    let location = knowledge_service
+        .inference
+        .location_of(&model, &caller.project.id);
     let model_name = Some(model.deployment.as_str());
     let gate = knowledge_service
         .inference
@@ -102,9 +104,7 @@ pub async fn add_retrieved_passages(
         .ok_or_else(|| internal_error("the search failed"))?;
     let mut passages: Vec<_> = sources.iter().map(prompt_text).collect();
     gate.withhold_passages(&mut passages, options);
-    let mut shown_texts: Vec<_> = sources.iter_mut().flat_map(client_texts).collect();
-    shown_texts.push(&mut query);
-    gate.check_quotations(shown_texts).await?;
+    gate.check_sources(&mut sources, Some(&mut query)).await?;
 
     let mut text: String = (1..)
         .zip(&passages)
@@ -166,20 +166,4 @@ fn prompt_text(source: &PassageSearchHit) -> String {
 
 fn numbered_entry(number: usize, passage: &str) -> String {
     format!("[{number}] {passage}\n\n")
-}
-
-/// All that a client reads of a source.
-fn client_texts(source: &mut PassageSearchHit) -> impl Iterator<Item = &mut String> {
-    let attributes = source
-        .attributes
-        .values_mut()
-        .filter_map(|value| match value {
-            Value::String(text) => Some(text),
-            _ => None,
-        });
-    attributes.chain(&mut source.passage.subject).chain([
-        &mut source.filename,
-        &mut source.passage.heading,
-        &mut source.passage.text,
-    ])
 }

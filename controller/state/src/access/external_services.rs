@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use izar_common::id::ProjectId;
-use izar_common::wire::{Extensible, WireMessage};
+use izar_common::wire::{Extensible, WireMessage, level};
 use serde::{Deserialize, Serialize};
 
 use crate::base::journal::ApplyJournal;
@@ -36,6 +36,23 @@ pub struct ProjectGuardRule {
 pub struct ProviderAccess {
     /// Whether the project may also send passages of knowledge bases, stored history, images and attachments.
     pub documents: bool,
+    /// `Some(true)` if the provider may read the personal numbers that the project's word list lets through. Otherwise
+    /// it gets placeholders.
+    pub real_numbers: Option<bool>,
+}
+
+impl ProviderAccess {
+    pub fn hides_numbers(&self) -> bool {
+        self.real_numbers != Some(true)
+    }
+
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        match self.real_numbers {
+            Some(_) => level::FEATURE_LEVEL_6,
+            None => level::FEATURE_LEVEL_5,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -62,6 +79,15 @@ impl ReplicatedConfig {
             .providers
             .get(&id)
             .map(|access| &access.0)
+    }
+
+    /// Whether any provider of a project gets placeholders for its personal numbers.
+    pub fn hides_numbers_from_a_provider(&self, project: &ProjectId) -> bool {
+        let first = (project.clone(), String::new());
+        let permissions = self.external_services.providers.range(first..);
+        permissions
+            .take_while(|((owner, _), _)| owner == project)
+            .any(|(_, access)| access.hides_numbers())
     }
 
     /// Returns the rules, for a command that changes those of `project`. Fails if there is no such project.

@@ -407,7 +407,10 @@ fn only_an_unused_removed_project_frees_its_name_and_passes_nothing_on() {
         Command::SetProviderAccess {
             project: name("risk"),
             provider: "far".into(),
-            access: Some(Extensible(ProviderAccess { documents: true })),
+            access: Some(Extensible(ProviderAccess {
+                documents: true,
+                real_numbers: None,
+            })),
         },
     ]);
     let west = Site::new("west", level::FEATURE_LEVEL_3);

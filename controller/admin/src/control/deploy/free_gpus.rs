@@ -1,70 +1,68 @@
-//! Warns of a new deployment that goes to CPUs only because its request names no device.
+//! Puts a new deployment whose request names no device on GPUs, if free ones can run all its replicas.
 //!
-//! The default stays the CPU, because scripts rely on it. Whether GPUs suit the model is left to the sizing and the
-//! planner of a real deployment, so the flags in the warning are ones that work.
+//! Whether GPUs suit the model is left to the sizing and the planner. An existing deployment never moves by itself,
+//! because that would change its answers.
 
-use izar_common::wire::agent::{ComputeDevice, EngineOptions};
+use izar_common::engines::ModelEngineKind;
+use izar_common::wire::agent::ComputeDevice;
 use izar_scheduler::fleet::FleetView;
 use izar_scheduler::planner::{self, PlacementFeasibility};
 use izar_state::{Deployment, ReplicatedConfig};
 
 use super::{Deploy, build_deployment};
+use crate::control::error::Error;
 
-/// The warning, if free GPUs could run all replicas. `request` makes `desired` out of the configuration `before`.
-pub fn warning(
+/// Like [`build_deployment`], with the choice of a device.
+pub fn build_preferring_gpus(
     request: &Deploy,
-    desired: &Deployment,
-    before: &ReplicatedConfig,
+    config: &ReplicatedConfig,
     fleet: &FleetView,
-) -> Option<String> {
-    let id = &desired.id;
-    let is_on_cpu_by_default = request.device.is_none()
-        && before.deployment_of_any_site(id).is_none()
-        && desired.engine.external.is_none();
-    if !is_on_cpu_by_default || desired.replicas == 0 {
-        return None;
+) -> Result<(Deployment, Vec<String>), Error> {
+    let (id, model) = request.resolve_target(config)?;
+    let is_device_open = request.device.is_none()
+        && config.deployment_of_any_site(&id).is_none()
+        && model.manifest.engine() != ModelEngineKind::Echo;
+    let on_gpus = is_device_open.then(|| build_on_free_gpus(request, config, fleet));
+    match on_gpus.flatten() {
+        Some(built) => Ok(built),
+        None => build_deployment(request, config, fleet),
     }
+}
 
+fn build_on_free_gpus(
+    request: &Deploy,
+    config: &ReplicatedConfig,
+    fleet: &FleetView,
+) -> Option<(Deployment, Vec<String>)> {
     let gpu_request = Deploy {
         device: Some(ComputeDevice::AnyCuda),
         ..request.clone()
     };
-    let (on_gpus, _) = build_deployment(&gpu_request, before, fleet).ok()?;
-    let mut after = before.clone();
-    after.deployments.insert(id.clone(), on_gpus.clone());
-    if planner::predict_placement(&after, fleet, &on_gpus) != PlacementFeasibility::Placed {
+    let (deployment, mut notes) = build_deployment(&gpu_request, config, fleet).ok()?;
+    // An external engine has a default of its own.
+    if deployment.engine.external.is_some() {
         return None;
     }
-
-    // A saved deployment keeps what was chosen for the CPU, so the flags replace all of that. Those that the request
-    // has are left out, because a command takes each only once.
-    let EngineOptions {
-        quant,
-        split,
-        cache_bytes,
-        max_batch,
-        ..
-    } = on_gpus.engine;
-    let cache_mib = cache_bytes.div_ceil(1 << 20);
-    let flag = |name: &str, value: &dyn std::fmt::Display| format!("--{name} {value}");
-    let flags = [
-        Some(flag("device", &"cuda")),
-        request.quant.is_none().then(|| flag("quant", &quant)),
-        request.split.is_none().then(|| flag("split", &split)),
-        request
-            .cache_bytes
-            .is_none()
-            .then(|| flag("cache-mib", &cache_mib)),
-        (max_batch != desired.engine.max_batch).then(|| flag("max-batch", &max_batch)),
-    ];
-    let flags = flags.into_iter().flatten().collect::<Vec<_>>().join(" ");
-    Some(format!(
-        "{id} goes to CPUs, although GPUs are free; to use them, add `{flags}` to the same command"
-    ))
+    // A deployment without replicas will get some later.
+    let trial = Deployment {
+        replicas: deployment.replicas.max(1),
+        ..deployment.clone()
+    };
+    let mut after = config.clone();
+    after.deployments.insert(trial.id.clone(), trial.clone());
+    if planner::predict_placement(&after, fleet, &trial) != PlacementFeasibility::Placed {
+        return None;
+    }
+    notes.push(format!(
+        "{} takes free GPUs; to keep a model on CPUs, deploy it with --device cpu",
+        deployment.id
+    ));
+    Some((deployment, notes))
 }
 
 #[cfg(test)]
 mod tests {
+    use izar_common::wire::agent::EngineOptions;
     use izar_scheduler::fixture;
     use serde_json::{Value, json};
 
@@ -87,13 +85,13 @@ mod tests {
             Self { config, fleet }
         }
 
-        /// Saves the deployment `chat`, and returns its options and the warning.
-        fn deploy(&mut self, mut body: Value) -> (EngineOptions, Option<String>) {
+        /// Saves the deployment `chat`, and returns its options and the notes.
+        fn deploy(&mut self, mut body: Value) -> (EngineOptions, Vec<String>) {
             body["model"] = "qwen".into();
             body["name"] = "chat".into();
             let request: Deploy = parse_json(body.to_string().as_bytes()).unwrap();
-            let (desired, _) = build_deployment(&request, &self.config, &self.fleet).unwrap();
-            let said = warning(&request, &desired, &self.config, &self.fleet);
+            let (desired, said) =
+                build_preferring_gpus(&request, &self.config, &self.fleet).unwrap();
             let engine = desired.engine.clone();
             self.config.deployments.insert(desired.id.clone(), desired);
             (engine, said)
@@ -101,22 +99,16 @@ mod tests {
     }
 
     #[test]
-    fn the_flags_in_the_warning_give_what_a_new_deployment_on_gpus_gets() {
-        let mut site = Site::new(&[40, 40]);
-        let (engine, said) = site.deploy(json!({}));
-        assert_eq!(engine.device, ComputeDevice::Cpu);
-        let said = said.unwrap();
-        let advice =
-            "add `--device cuda --quant native --split 2 --cache-mib 0` to the same command";
-        assert!(said.ends_with(advice), "{said}");
-        assert_eq!(site.deploy(json!({})).1, None, "it is no longer new");
+    fn a_new_deployment_takes_free_gpus_and_an_existing_one_stays() {
+        let (engine, said) = Site::new(&[40, 40]).deploy(json!({}));
+        assert_eq!((engine.device, engine.split), (ComputeDevice::AnyCuda, 2));
+        assert!(said.concat().contains("takes free GPUs"), "{said:?}");
+        let (named, _) = Site::new(&[40, 40]).deploy(json!({"device": "cuda"}));
+        assert_eq!(engine, named);
 
-        let moved =
-            site.deploy(json!({"device": "cuda", "quant": "native", "split": 2, "cache_bytes": 0}));
-        assert_eq!(
-            moved,
-            Site::new(&[40, 40]).deploy(json!({"device": "cuda"}))
-        );
+        let mut site = Site::new(&[40, 40]);
+        let (on_cpu, _) = site.deploy(json!({"device": "cpu"}));
+        assert_eq!(site.deploy(json!({})).0, on_cpu);
     }
 
     #[test]
@@ -140,27 +132,17 @@ mod tests {
     }
 
     #[test]
-    fn the_warning_repeats_no_flag_of_the_request() {
-        let (_, said) = Site::new(&[80]).deploy(json!({"quant": "int8", "max_context": 512}));
-        let said = said.unwrap();
-        let advice =
-            "add `--device cuda --split 1 --cache-mib 0 --max-batch 256` to the same command";
-        assert!(said.ends_with(advice), "{said}");
-    }
-
-    #[test]
-    fn there_is_no_warning_if_the_cpu_is_meant_or_the_gpus_would_not_do() {
-        let cases: [(&[u64], Value); 6] = [
+    fn the_cpu_is_taken_if_it_is_meant_or_the_gpus_would_not_do() {
+        let cases: [(&[u64], Value); 5] = [
             (&[80], json!({"device": "cpu"})),
             (&[80], json!({"kernels": "avx2"})),
-            (&[80], json!({"replicas": 0})),
             (&[80], json!({"replicas": 2})),
             (&[16], json!({})),
             (&[], json!({})),
         ];
         for (gpus, body) in cases {
-            let (_, said) = Site::new(gpus).deploy(body.clone());
-            assert_eq!(said, None, "{gpus:?}, {body}");
+            let (engine, _) = Site::new(gpus).deploy(body.clone());
+            assert_eq!(engine.device, ComputeDevice::Cpu, "{gpus:?}, {body}");
         }
     }
 }

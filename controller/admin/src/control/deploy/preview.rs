@@ -14,9 +14,7 @@ use izar_sizing::ModelFootprint;
 use izar_state::deployments::options::{DeploymentOptions, ServingOptions};
 use izar_state::{Deployment, ReplicatedConfig};
 
-use super::{
-    Deploy, build_deployment, changed_options, free_gpus, is_retry, prepare_deployment, warnings,
-};
+use super::{Deploy, changed_options, desired_deployment, is_retry, prepare_deployment, warnings};
 use crate::control::error::Error;
 use crate::control::proposals::UnreadJsonBody;
 use crate::control::{ControlApi, ControlApiState, redeploy};
@@ -30,7 +28,7 @@ pub async fn plan(
     let request = Deploy::read(&control, body).await?;
     let fleet = prepare_deployment(&control, &request).await?;
     let config = control.linearizable_config().await?;
-    let (deployment, notes) = build_deployment(&request, &config, &fleet)?;
+    let (deployment, notes) = desired_deployment(&control, &request, &config, &fleet)?;
     config.check_deployable(&deployment)?;
 
     let old = config.deployment_of_any_site(&deployment.id);
@@ -63,8 +61,7 @@ pub async fn plan(
             .map(|footprint| can_start(footprint, engine)),
         Some(PlacementFeasibility::Placed) => Some(true),
     };
-    let mut warnings = warnings::for_change(&config, &after, &fleet, &deployment.id);
-    warnings.extend(free_gpus::warning(&request, &deployment, &config, &fleet));
+    let warnings = warnings::for_change(&config, &after, &fleet, &deployment.id);
     Ok(Json(DeploymentPlan {
         fits,
         least_bytes: footprint.map(|footprint| least_bytes(&footprint, engine)),

@@ -1,7 +1,7 @@
-//! Chooses how a deployment rounds its weights to four bits.
+//! Chooses how a deployment rounds its weights, and whether its workers may refuse the result.
 //!
-//! A deployment that rounds keeps its way of doing so through every other change, also of its model. One that begins to
-//! round, because it is new or had more bits, is calibrated by default.
+//! While a deployment rounds the same revision, it keeps its way of doing so, and with that its answers. One that is
+//! new, had more bits or gets another revision is calibrated by default.
 
 use izar_common::engines::ModelEngineKind;
 use izar_common::wire::agent::WeightRounding;
@@ -32,7 +32,7 @@ pub fn choose(
     deployment: &mut Deployment,
     config: &ReplicatedConfig,
     fleet: &FleetView,
-) -> Option<String> {
+) -> Result<Option<String>, Error> {
     let old = config.deployment_of_any_site(&deployment.id);
     let was_calibrated = old.is_some_and(|old| old.engine.is_calibrated);
 
@@ -41,31 +41,52 @@ pub fn choose(
         deployment.engine.is_calibrated = was_calibrated
             && requested != Some(WeightRounding::Plain)
             && describe::has_four_bit_format(deployment, config);
-        return (requested == Some(WeightRounding::Calibrated)).then(|| {
+        return Ok((requested == Some(WeightRounding::Calibrated)).then(|| {
             "calibrated rounding has no effect, because no weights are rounded to 4 bits".to_owned()
-        });
+        }));
     }
 
     let saved = if was_calibrated {
         Some(WeightRounding::Calibrated)
     } else {
-        old.and_then(|old| describe::rounding(old, config, fleet))
+        old.filter(|old| old.revision == deployment.revision)
+            .and_then(|old| describe::rounding(old, config, fleet))
     };
     match requested.or(saved) {
-        None => calibrate_if_placed(deployment, config, fleet),
-        Some(rounding) => {
-            deployment.engine.is_calibrated = rounding == WeightRounding::Calibrated;
-            None
-        }
+        None => calibrate(deployment, config, fleet)?,
+        Some(rounding) => deployment.engine.is_calibrated = rounding == WeightRounding::Calibrated,
+    }
+    Ok(None)
+}
+
+/// Makes the workers refuse too large a loss, if the change rounds the weights anew.
+pub fn limit_loss(deployment: &mut Deployment, config: &ReplicatedConfig) {
+    let weights_of = |one: &Deployment| {
+        let engine = &one.engine;
+        let is_built_in = engine.external.is_none();
+        (
+            one.revision,
+            engine.quant,
+            engine.is_calibrated,
+            is_built_in,
+        )
+    };
+    let old = config.deployment_of_any_site(&deployment.id);
+    let is_rounded_anew = old.is_none_or(|old| weights_of(old) != weights_of(deployment));
+    let model = config.models.get(&deployment.revision);
+    let has_weights = model.is_some_and(|model| model.manifest.engine() != ModelEngineKind::Echo);
+    if is_rounded_anew {
+        deployment.engine.limits_rounding_loss =
+            has_weights && deployment.engine.external.is_none();
     }
 }
 
-/// Turns calibration on, unless that alone would leave a replica without a place: it needs host memory.
-fn calibrate_if_placed(
+/// Turns calibration on. Fails if that alone would leave a replica without a place: it needs host memory.
+fn calibrate(
     deployment: &mut Deployment,
     config: &ReplicatedConfig,
     fleet: &FleetView,
-) -> Option<String> {
+) -> Result<(), Error> {
     let mut predict = |is_calibrated| {
         deployment.engine.is_calibrated = is_calibrated;
         planner::predict_placement(config, fleet, deployment)
@@ -74,12 +95,11 @@ fn calibrate_if_placed(
     let calibrated = predict(true);
     let (PlacementFeasibility::Placed, PlacementFeasibility::Blocked(why)) = (plain, calibrated)
     else {
-        return None;
+        return Ok(());
     };
-    deployment.engine.is_calibrated = false;
-    Some(format!(
-        "the rounding is plain, which loses more quality, because calibrating would leave {why}"
-    ))
+    Err(Error::Conflict(format!(
+        "free some memory, or add --rounding plain, which loses more quality, because calibrating would leave {why}"
+    )))
 }
 
 #[cfg(test)]
@@ -175,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_deployment_stays_so_until_the_operator_switches() {
+    fn a_plain_deployment_stays_so_until_the_operator_switches_or_names_another_revision() {
         let mut site = Site::new();
         let options = r#","quant":"int4","rounding":"plain""#;
         assert_eq!(site.deploy("m", options), PLAIN);
@@ -183,7 +203,9 @@ mod tests {
         let saved = site.saved();
         assert_eq!(site.deploy("m", r#","quant":"int4""#), PLAIN);
         assert_eq!(site.saved(), saved);
-        assert_eq!(site.deploy("next", r#","max_batch":4"#), PLAIN);
+        assert_eq!(site.deploy("m", r#","max_batch":4"#), PLAIN);
+        assert_eq!(site.deploy("next", ""), CALIBRATED);
+        assert_eq!(site.deploy("next", r#","rounding":"plain""#), PLAIN);
 
         let plain = site.saved();
         let switch = r#","rounding":"calibrated""#;
@@ -195,6 +217,25 @@ mod tests {
         assert_eq!(change.setting, "rounding");
         assert_eq!([&change.from, &change.to], ["plain", "calibrated"]);
         assert_eq!(site.deploy("next", r#","rounding":"plain""#), PLAIN);
+    }
+
+    #[test]
+    fn only_weights_that_are_rounded_anew_get_a_limit_on_their_loss() {
+        let mut site = Site::new();
+        site.deploy("m", r#","quant":"int8""#);
+        let is_limited = |model: &str, more: &str| {
+            let json = format!(r#"{{"model":"{model}"{more}}}"#);
+            let request = parse_json::<Deploy>(json.as_bytes()).unwrap();
+            let (mut deployment, _) =
+                build_deployment(&request, &site.config, &site.fleet).unwrap();
+            limit_loss(&mut deployment, &site.config);
+            deployment.engine.limits_rounding_loss
+        };
+        assert!(!is_limited("prod", r#","replicas":2,"max_batch":4"#));
+        assert!(is_limited("prod", r#","quant":"int4""#));
+        assert!(is_limited("next", r#","name":"prod""#));
+        assert!(is_limited("m", ""));
+        assert!(!is_limited("echo", ""));
     }
 
     #[test]

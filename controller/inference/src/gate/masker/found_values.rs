@@ -24,7 +24,7 @@ impl PromptMasker {
         withheld_fields: &mut Vec<String>,
     ) -> Result<(), Error> {
         // A local model gets exact values as they are, and a stopped request goes nowhere.
-        let hides_exact_values = self.location == ModelLocation::Provider
+        let hides_exact_values = self.location != ModelLocation::Local
             && self.word_list_check.rejecting_category().is_none();
         let Self {
             word_list_check,

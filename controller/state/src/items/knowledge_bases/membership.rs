@@ -1,6 +1,6 @@
 //! Whether a file is or was in a knowledge base.
 //!
-//! A document is erased with its knowledge base or its successor, but its file stays. So the file also gets a
+//! A document is erased with its knowledge base, but its file stays. So the file also gets a
 //! [`ItemKind::KnowledgeBaseMark`], which only the file owns. Like any item, the mark goes to the other site and into
 //! backups. Documents from before feature level 5 have none until the leader adds it.
 

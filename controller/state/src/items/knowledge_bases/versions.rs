@@ -4,7 +4,7 @@
 //! is *retired*: no list and no search has it. That follows from the items alone, so it happens in the step
 //! that makes its successor searchable, at both sites and in whichever order the items arrive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use izar_common::id::{ItemId, ProjectId};
 
@@ -39,6 +39,26 @@ impl ReplicatedState {
             }
         }
         versions
+    }
+
+    /// The files of some documents, except those that another knowledge base has, or that an adapter was trained on.
+    pub(crate) fn files_used_only_by(&self, documents: &[ProjectItem]) -> Vec<ProjectItem> {
+        let ids = BTreeSet::from_iter(documents.iter().map(|document| document.id));
+        // A reindexed document is owned by its original.
+        let is_listed = |one: ProjectItem| {
+            ids.contains(&one.id) || one.owners.iter().any(|id| ids.contains(id))
+        };
+        let files: BTreeMap<_, _> = documents
+            .iter()
+            .filter_map(|document| self.item(&document.project, *document.owners.get(1)?))
+            .map(|file| (file.id, file))
+            .collect();
+        let is_unused = |file: &ProjectItem| {
+            let mut adapters = self.owned_items(file, ItemKindDiscriminant::Adapter);
+            let mut documents = self.owned_items(file, ItemKindDiscriminant::Document);
+            adapters.next().is_none() && documents.all(is_listed)
+        };
+        files.into_values().filter(is_unused).collect()
     }
 
     pub(super) fn is_retired(&self, original: &ProjectItem) -> bool {

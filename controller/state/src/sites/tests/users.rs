@@ -156,7 +156,10 @@ impl World {
             1 => Command::SetProviderAccess {
                 project,
                 provider: "far".into(),
-                access: is_set.then_some(Extensible(ProviderAccess { documents: true })),
+                access: is_set.then_some(Extensible(ProviderAccess {
+                    documents: true,
+                    real_numbers: None,
+                })),
             },
             2 if is_set => Command::PutFilter(ProjectWordList::new(
                 project,

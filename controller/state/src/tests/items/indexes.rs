@@ -458,3 +458,22 @@ fn a_version_stays_until_its_successor_has_passages_and_is_erased_with_it() {
     complete(&mut state, remove(30));
     assert_eq!(visible(&state), [STORE, 10]);
 }
+
+#[test]
+fn from_level_6_on_the_files_of_earlier_versions_are_erased_unless_another_base_has_them() {
+    const OTHER_STORE: u128 = 2;
+    for (removed, left) in [(30, vec![]), (31, vec![30])] {
+        let mut state = with_store();
+        state.head.level = level::FEATURE_LEVEL_6;
+        apply(&mut state, versions());
+        let other_base = vec![
+            put(OTHER_STORE, ItemKind::Store, &[]),
+            put(40, ItemKind::Document, &[OTHER_STORE, 10]),
+        ];
+        apply(&mut state, other_base);
+
+        complete(&mut state, remove(removed));
+        let expected = [vec![STORE, OTHER_STORE, 10], left, vec![40]].concat();
+        assert_eq!(visible(&state), expected);
+    }
+}
