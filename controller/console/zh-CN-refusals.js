@@ -26,8 +26,8 @@ export const REFUSALS = {
   // Warnings about a change.
   "this stops the only replica of {0}, because there is no room for a second; requests are refused while the old worker finishes its answers, for up to 15 minutes, and until the new worker is ready":
     "资源不足以同时运行新旧 worker，此变更会先停止 {0} 唯一的模型副本；旧 worker 完成剩余回答期间（最多 15 分钟）以及新 worker 就绪前，请求会被拒绝",
-  "{0} goes to CPUs, although GPUs are free; to use them, add {1} to the same command":
-    "{0} 将在 CPU 上运行，但仍有空闲的 GPU。如需使用 GPU，请在原命令中加上 {1}",
+  "{0} takes free GPUs; to keep a model on CPUs, deploy it with --device cpu":
+    "{0} 将使用空闲的 GPU。如需在 CPU 上运行模型，请在部署时将设备指定为 cpu",
   "this stops every replica of {0}": "此变更会停止 {0} 的全部模型副本",
   "the n-gram tables need {0} MiB of host memory on {1}, but {2} MiB are free, so they may stay on disk, and then the disk sets the speed":
     "n-gram 表需要 {1} 上 {0} MiB 的主机内存，但空闲内存只有 {2} MiB，因此可能留在磁盘上，届时推理速度取决于磁盘",

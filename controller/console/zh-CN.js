@@ -808,6 +808,8 @@ export default {
   "errors": "错误",
   "fall-back {0}": "第 {0} 备用",
   "generated": "生成",
+  "{0}, with real personal numbers": "{0}，含真实的个人号码",
+  "Real personal numbers instead of placeholders": "发送真实的个人号码，不用占位符替换",
   "messages only": "仅消息",
   "messages, passages, stored conversations, images and attachments": "消息、知识库段落、已存对话、图片和附件",
   "never": "从不",

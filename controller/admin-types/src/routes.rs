@@ -110,6 +110,9 @@ pub struct ProviderCheck {
 pub struct ProviderPermission {
     pub project: ProjectId,
     pub documents: bool,
+    /// Whether the provider reads personal numbers instead of placeholders.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub real_numbers: bool,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -117,4 +120,8 @@ pub struct ProviderPermission {
 pub struct AllowProviderRequest {
     /// Passages of knowledge bases, stored history, images and attachments may leave too.
     pub documents: bool,
+    /// The provider reads the personal numbers that the project's word list does not hide. Otherwise it gets
+    /// placeholders.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub real_numbers: bool,
 }

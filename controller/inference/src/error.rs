@@ -109,6 +109,10 @@ pub enum Error {
         "the prompt contains a term that this project's word list blocks (category `{category}`); rephrase it"
     )]
     BlockedByWordList { category: String },
+    #[error(
+        "the recording contains a term that this project's word list blocks (category `{category}`)"
+    )]
+    TranscriptBlocked { category: String },
     /// A guard has blocked the prompt. Its `reason` may quote the prompt, so only [`Error::for_client`] shows it.
     #[error("{message}")]
     BlockedByGuard { message: String, reason: String },
@@ -482,7 +486,9 @@ impl Error {
                 None,
             ),
             Error::Invalid { .. } => spec(400, ERROR_TYPE_INVALID_REQUEST, "invalid_value", None),
-            Error::BlockedByWordList { .. } | Error::BlockedByGuard { .. } => {
+            Error::BlockedByWordList { .. }
+            | Error::TranscriptBlocked { .. }
+            | Error::BlockedByGuard { .. } => {
                 spec(400, ERROR_TYPE_INVALID_REQUEST, "content_filter", None)
             }
             Error::GuardUnavailable { is_permanent, .. } => spec(
@@ -739,7 +745,7 @@ impl From<reader::Error> for Error {
         match error {
             reader::Error::BadFile(message) => Error::invalid("file", message),
             reader::Error::Busy => Error::Overloaded,
-            reader::Error::Process(_) => Error::Failed {
+            reader::Error::Process(_) | reader::Error::Unconfined(_) => Error::Failed {
                 reason: error.to_string(),
             },
         }

@@ -36,7 +36,7 @@ pub use grounding::add_retrieved_passages;
 pub use indexes::KnowledgeService;
 pub use ingest::{check_file, ingest};
 pub use ocr::check_vision_model;
-pub use search::{MAX_QUERY_BYTES, search};
+pub use search::{MAX_QUERY_BYTES, search_for_client};
 
 /// The settings of a knowledge base: the label of its `Store` item, and of its `Settings` items.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -27,7 +27,10 @@ pub fn commands() -> [Command; 3] {
         Command::SetProviderAccess {
             project: name("default"),
             provider: "far".into(),
-            access: Some(Extensible(ProviderAccess { documents: true })),
+            access: Some(Extensible(ProviderAccess {
+                documents: true,
+                real_numbers: None,
+            })),
         },
         Command::SetRoute {
             name: name("mixed"),

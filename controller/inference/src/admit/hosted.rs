@@ -32,7 +32,7 @@ use super::{
     substitutes, trim,
 };
 use crate::error::Error;
-use crate::gate::{ContentCheckProof, ModelLocation};
+use crate::gate::ContentCheckProof;
 use crate::input::{GenerationOptions, Prompt, ReasoningPlacement};
 use crate::memory::{self, MemoryReservation};
 use crate::models::ResolvedModel;
@@ -101,8 +101,8 @@ pub(super) async fn admit(
         &request.options,
         &gate_result,
     ));
-    let answer_schemas =
-        substitutes::widen_schemas(&mut request, &gate_result, ModelLocation::Provider)?;
+    let location = inference.location_of(&model, &request.caller.project.id);
+    let answer_schemas = substitutes::widen_schemas(&mut request, &gate_result, location)?;
     if gate_result.pseudonyms.is_some() {
         substitutes::explain_placeholders(expect_chat(&mut request.prompt));
     }
@@ -232,7 +232,7 @@ async fn resolve_references_and_files(
     Ok(uploads)
 }
 
-/// Loads the file of every image, also for earlier turns. Returns their keyed digests.
+/// Loads the pixels of every image, also for earlier turns. Returns the keyed digests of their files.
 async fn load_images(
     inference: &InferenceService,
     hosted_model: &HostedModel,
@@ -254,11 +254,9 @@ async fn load_images(
                     inference.items.read_content(&item).await?.into()
                 }
             };
-            let field = &image.field;
-            izar_documents::image::check_start(&file)
-                .map_err(|error| Error::invalid(field, format!("`{field}`: {error}")))?;
             digests.push(audit_content::file_digest(inference, &caller.tenant, &file));
-            image.source = AttachmentSource::Data(file);
+            let pixels = images::reencode(inference, caller, &image.field, &file, memory).await?;
+            image.source = AttachmentSource::Data(pixels);
         }
     }
     Ok(digests)

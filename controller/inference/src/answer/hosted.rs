@@ -206,7 +206,7 @@ async fn check_still_allowed(
         .delivery
         .word_list_check
         .as_ref()
-        .map(|check| check.version);
+        .and_then(|check| check.version);
     let route = config.routes.get(&route_choice.route);
     if !route.is_some_and(|route| route.is_hosted(&route_choice.model))
         || current_version != applied_version

@@ -18,9 +18,37 @@ use super::{KnowledgeBase, KnowledgeService, filter, follow_up, ranking};
 /// The longest query, in bytes. Of a chat's question, which its model reads whole, only so much is searched for.
 pub const MAX_QUERY_BYTES: usize = 8 << 10;
 
+/// Returns the best passages as a client may read them. Only one that may open the originals gets them unmasked.
+pub async fn search_for_client(
+    knowledge_service: &KnowledgeService,
+    caller: &ApiCaller,
+    ctx: &RequestContext,
+    retrieval: &RetrievalOptions,
+    query: &str,
+) -> Result<Vec<PassageSearchHit>, Error> {
+    let mut sources = search(
+        knowledge_service,
+        caller,
+        ctx,
+        retrieval,
+        query,
+        &[],
+        ModelLocation::Local,
+    )
+    .await?;
+    if !sources.is_empty() && !caller.is_allowed(ApiOperationScope::Documents) {
+        let gate = knowledge_service
+            .inference
+            .content_gate(caller, ctx.turn_id, None, GatedTextPurpose::SearchResults)
+            .await?;
+        gate.check_sources(&mut sources, None).await?;
+    }
+    Ok(sources)
+}
+
 /// Returns the best passages, best first. `earlier` has the questions before the query, newest first. `location` is
 /// that of the model that will read the passages.
-pub async fn search(
+pub(super) async fn search(
     knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     ctx: &RequestContext,

@@ -8,7 +8,6 @@ use axum::routing::post;
 use izar_gateway::request::{AuthorizedRequest, AuthorizingRouteHandler};
 use izar_gateway::{Gateway, body};
 use izar_inference::error::Error;
-use izar_inference::gate::ModelLocation;
 use izar_inference::input::{RetrievalOptions, check_range};
 use izar_inference::offload::offload_if_large;
 use izar_inference::output::PassageSearchHit;
@@ -155,14 +154,12 @@ async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
         filters,
         ranking_options,
     };
-    let sources = knowledge::search(
+    let sources = knowledge::search_for_client(
         &deps.knowledge_service,
         &request.caller,
         &request.ctx,
         &file_search.into_retrieval()?,
         &query,
-        &[],
-        ModelLocation::Local,
     )
     .await?;
     let result = |source: &PassageSearchHit| {
