@@ -53,7 +53,8 @@ class Mistakes(Batching, Configured):
         self.provider.script = hosted.says("Sorry.")
         call = {"id": "a", "type": "function", "function": {"name": "weather", "arguments": BROKEN}}
         result = {"role": "tool", "tool_call_id": "a", "content": "That is no JSON."}
-        self.answerer("far", tools=[TOOL], messages=[*said("hello"), {"role": "assistant", "tool_calls": [call]}, result])
+        messages = [*said("hello"), {"role": "assistant", "tool_calls": [call]}, result]
+        self.answerer("far", tools=[TOOL], messages=messages)
         [sent] = self.provider.requests[-1][1]["messages"][1]["tool_calls"]
         self.assertEqual(json.loads(sent["function"]["arguments"]), {"INVALID_JSON": BROKEN})
 

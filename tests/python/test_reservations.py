@@ -104,8 +104,8 @@ class Property(Batching):
                 self.assertLess(number, CHATS, "a line of the batch was shortened")
                 self.assertEqual((body["choices"][0]["finish_reason"], used), ("length", quota))
         self.assertLessEqual(delivered, used)
-        is_whole = [response["body"].get("choices") == one.choices for one, response in zip(questions, responses)]
-        self.assertEqual(all(is_whole), part_of_need >= 1)
+        answers = [response["body"].get("choices") for response in responses]
+        self.assertEqual(answers == [question.choices for question in questions], part_of_need >= 1)
 
     def test_no_answer_is_shortened_while_it_fits_and_the_quota_holds(self):
         for seed, part_of_need in enumerate([3, 1, 1, 0.7, 0.4]):
@@ -121,12 +121,12 @@ class OneSite(Property, Cluster):
 
     def test_a_request_waits_for_a_reservation_until_its_deadline(self):
         key = self.change("keys create --tokens-per-day 300")
-        body = {"model": "echo", "messages": said("Hello"), "max_tokens": 200, "stop": "never said"}
+        body = {"model": "echo", "messages": said("Hello"), "max_tokens": 200}
         short = body | {"max_tokens": 10}
-        first_word = self.post(short, self.ready).json()["choices"][0]["message"]["content"].split()[3]
+        stop = self.post(short, self.ready).json()["choices"][0]["message"]["content"].split()[3]
         with ThreadPoolExecutor() as pool:
             with self.hold(1):
-                first = pool.submit(self.post, body | {"stop": first_word}, key)
+                first = pool.submit(self.post, body | {"stop": stop}, key)
                 until(lambda: self.today(key)["reserved_tokens"])
                 second = pool.submit(self.post, body, key)
                 until(lambda: "queued" in str(self.izar("requests list")))

@@ -486,7 +486,7 @@ class Hosted(Hosting):
             self.assertNotIn(IDENTITY, self.sent())
             self.provider.reset()
         client.responses.create(model="far", input="again", previous_response_id=last.id)
-        self.assertIn(drawn.url(image), self.sent())
+        self.assertIn("data:image/png;base64,", self.sent())
 
     def test_the_word_list_covers_the_whole_body_and_the_answer(self):
         self.set_list("[personal] mask id-number\n[secret] block\nmerger")

@@ -251,8 +251,9 @@ async fn collect_answer(call: &mut ProviderCall<'_>) -> Result<ProbeAnswer, Erro
             match kind {
                 AnswerPartKind::Text => answer.text += &text,
                 AnswerPartKind::Reasoning => answer.has_reasoning = true,
-                AnswerPartKind::Call(_) | AnswerPartKind::Arguments(_) => {
-                    answer.has_tool_call = true
+                AnswerPartKind::Call(_) => {}
+                AnswerPartKind::Arguments(_) => {
+                    answer.has_tool_call |= events::is_json_object(&text)
                 }
             }
         }

@@ -401,8 +401,6 @@ impl Command {
             | Command::RegisterModel(_)
             | Command::Erasures(_)
             | Command::SubmitForUser { .. }
-            | Command::Deploy(_)
-            | Command::Redeploy { .. }
             | Command::ClearCache(_)
             | Command::UpdateMasterKeys(_)
             | Command::ResealSecrets(_)
@@ -414,7 +412,7 @@ impl Command {
             | Command::Scale(_)
             | Command::SetGuard { .. }
             | Command::SetDisplayName { .. }
-            | Command::SetProviderAccess { .. }
+            | Command::SetProviderAccess { access: None, .. }
             | Command::SetRoute { route: None, .. }
             | Command::SetSafeguards(_)
             | Command::SetRollout { .. } => FEATURE_LEVEL_5,
@@ -422,6 +420,13 @@ impl Command {
             Command::ReportProgram { .. } | Command::Readmit { .. } => FEATURE_LEVEL_1,
             Command::SetMembers(_) => FEATURE_LEVEL_2,
             Command::SharePrefixCache { .. } => FEATURE_LEVEL_6,
+            Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
+                deployment.engine.level()
+            }
+            Command::SetProviderAccess {
+                access: Some(access),
+                ..
+            } => access.level(),
             Command::SetOptions { new, .. } => new.options.level(),
             Command::SetRoute {
                 route: Some(route), ..

@@ -43,7 +43,7 @@ pub fn resolve_seed_and_identity(
     } = request;
     let sampling = &mut generation_plan.sampling;
     let word_list_check = gate_result.word_list_check.as_ref();
-    let word_list_version = word_list_check.map(|check| check.version);
+    let word_list_version = word_list_check.and_then(|check| check.version);
     let is_prompt_rejected = word_list_check
         .and_then(WordListWithPromptFindings::rejecting_category)
         .is_some();

@@ -211,7 +211,7 @@ pub(super) fn build_opening(
             adapter: request.model.adapter_id(),
             sources: request.record.source_items.iter().copied().collect(),
             request_digest: Some(request.record.audited_body.digest),
-            filter: word_list_check.map(|word_list_check| word_list_check.version),
+            filter: word_list_check.and_then(|word_list_check| word_list_check.version),
             hits: word_list_check
                 .map(WordListWithPromptFindings::hits)
                 .unwrap_or_default(),

@@ -104,6 +104,11 @@ impl VersionedSetting {
             SiteSyncedSettingValue::Route(_, Some(route)) => route.level(),
             SiteSyncedSettingValue::Options(_, options)
             | SiteSyncedSettingValue::OptionFields(_, options) => options.level(),
+            SiteSyncedSettingValue::Provider(.., Some(access)) => access.level(),
+            SiteSyncedSettingValue::Deployment(_, Some(deployment))
+            | SiteSyncedSettingValue::DeploymentFields { deployment, .. } => {
+                deployment.engine.level()
+            }
             _ => self.subject().level(),
         }
     }

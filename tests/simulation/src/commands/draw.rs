@@ -258,6 +258,7 @@ impl Draw {
     pub fn set_provider_access(&self) -> Drawn {
         let access = ProviderAccess {
             documents: random(),
+            real_numbers: random::<bool>().then_some(true),
         };
         one(Command::SetProviderAccess {
             project: self.project.clone(),
@@ -293,6 +294,7 @@ impl Draw {
             ..fixture::deployment(random_range(1..4))
         };
         deployment.engine.is_calibrated = deployment.replicas == 3;
+        deployment.engine.limits_rounding_loss = deployment.replicas == 2;
         Some(vec![
             Command::RegisterModel(fixture::manifest()),
             Command::Deploy(deployment),
