@@ -79,7 +79,7 @@ def set_word_list(programs: Path, folder: Path, controller: dict[str, Any]) -> N
     draw = random.Random(1)
     chinese = [chr(code) for code in range(0x4E00, 0x5E00)]
     terms = ["".join(draw.choices(string.ascii_lowercase, k=8)) for _ in range(TERMS // 2)]
-    terms += ["".join(draw.choices(chinese, k=3)) for _ in range(TERMS // 2)]
+    terms += ['"' + "".join(draw.choices(chinese, k=3)) + '"' for _ in range(TERMS // 2)]
     file = folder / "words.txt"
     file.write_text("\n".join(["[personal] mask id-number bank-card mobile-number email-address", *terms]))
     line = [programs / "izar", "filters", "set", "default", file, "--socket", controller["admin_socket"]]

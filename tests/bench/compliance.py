@@ -38,7 +38,7 @@ def write_list():
     subprocess.check_call([sys.executable, "-m", "pip", "download", "-q", "--no-deps", "-d", words.FOLDER, "jieba==0.42.1"])
     with tarfile.open(words.FOLDER / "jieba-0.42.1.tar.gz") as package:
         lines = package.extractfile("jieba-0.42.1/jieba/dict.txt").read().decode().splitlines()
-    terms += random.sample([word for word, *_ in map(str.split, lines) if len(word) > 1], 7000)
+    terms += random.sample([f'"{word}"' for word, *_ in map(str.split, lines) if len(word) > 1], 7000)
     path = words.FOLDER / "list.txt"
     path.write_text("[terms] mask\n" + "\n".join(terms))
     return path

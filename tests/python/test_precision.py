@@ -79,9 +79,8 @@ class Rescaled(Deployments):
 
     def test_a_model_that_overflows_is_not_ready_and_the_named_option_helps(self):
         for family, powers, options, remedy in (
-            ("qwen2", {"k_proj": 18, "q_proj": -18}, "", "--cache-type f32"),
-            ("deepseek-v3", {"kv_a_layernorm": 18, "kv_b_proj": -18}, "--split 2", "--cache-type f32"),
-            ("llama", {"up_proj": 30, "down_proj": -30}, "--cache-type f32", "--quant f32"),
+            ("qwen2", {"k_proj": 18, "q_proj": -18}, "--quant f32", "--cache-type f32"),
+            ("deepseek-v3", {"kv_a_layernorm": 18, "kv_b_proj": -18}, "--quant f32 --split 2", "--cache-type f32"),
         ):
             with self.subTest(family):
                 model = self.add(rescaled(family, powers))
@@ -103,6 +102,7 @@ class Rescaled(Deployments):
         last = golden("deepseek-v3").config["n_routed_experts"] - 1
         for family, powers, options, matrix in (
             ("llama", {"up_proj": 20, "down_proj": -20}, "", "down_proj"),
+            ("llama", {"up_proj": 30, "down_proj": -30}, "", "up_proj"),
             ("qwen2", {"input_layernorm": self.OUTLIER, "[qkv]_proj.weight": -self.OUTLIER}, "", "q_proj"),
             (
                 "llama",

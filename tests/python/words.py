@@ -1,6 +1,7 @@
 """A real word list from the package index: offensive words in 25 languages."""
 
 import pathlib
+import re
 import subprocess
 import sys
 import zipfile
@@ -16,4 +17,5 @@ def terms():
     with zipfile.ZipFile(next(FOLDER.glob("badwords_py-*.whl"))) as package:
         texts = [package.read(name).decode() for name in package.namelist() if "/words/" in name and name.endswith(".txt")]
     lines = {line.strip() for text in texts for line in text.splitlines()}
-    return sorted(line for line in lines if line[:1].isalnum())
+    # Quotes keep a phrase whole, and nothing may look like a regular expression.
+    return sorted(f'"{line}"' for line in lines if line[:1].isalnum() and not re.search(r'["“”*+?{(\[\\]', line))

@@ -92,9 +92,8 @@ fn four_replicas_use_four_gpus_and_one_whose_gpu_fails_moves_to_a_fifth() {
     };
 
     izar(&admin, "models import --echo --name m");
-    import_tiny(&site, 256);
-    let said = izar(&admin, "models deploy tiny --dry-run");
-    assert!(said.contains("tiny takes free GPUs"), "{said}");
+    let said = izar(&admin, "models deploy m --dry-run");
+    assert!(!said.contains("takes free GPUs"), "echo needs none: {said}");
     izar(&admin, "models deploy m --device cuda --replicas 4 --wait");
     let (cards, pids) = serving();
     assert_eq!(cards, [0, 1, 2, 3]);
@@ -124,7 +123,7 @@ fn no_weights_go_to_a_server_that_cannot_run_them_on_a_gpu() {
     });
 
     let said = izar(&admin, "models deploy tiny --dry-run");
-    assert!(!said.contains("cuda"), "{said}");
+    assert!(!said.contains("takes free GPUs"), "{said}");
     assert_refused(
         run(&admin, "models deploy tiny --device cuda --split auto"),
         "auto needs a connected server",

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::encoding::{self, Encoding};
 use line::ParsedWordListLine;
 
-/// The lines that a warning names. Others are only counted.
-const MAX_LINE_NUMBERS_PER_WARNING: usize = 5;
+/// The lines that a warning names. Others are only counted. A long list must be correctable in a few rounds.
+const MAX_LINE_NUMBERS_PER_WARNING: usize = 50;
 
 /// A word list in the strict form.
 #[derive(Debug, Default)]

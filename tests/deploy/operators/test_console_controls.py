@@ -224,7 +224,7 @@ class English(Single):
         key, user = self.key_of("desk"), self.user(self.ready, locale=self.LOCALE)
         user.visit("words")
         user.follow("desk")
-        user.front.locator("textarea.code").fill("[personal] flag\n1[3-9]\\d{9}")
+        user.front.locator("textarea.code").fill("[personal] flag\n1. merger")
         user.fill({"Text to try": "13800138000"})
         user.press("Add personal numbers")
         user.front.get_by_label(user.t("email-address")).uncheck()
@@ -234,7 +234,7 @@ class English(Single):
             user.press(name)
         user.submit("Save")
         expect(user.row(user.t("a prompt"))).to_contain_text(f"personal-2: {user.t('block')} × 1")
-        expect(user.front.locator(".warning")).to_contain_text(re.compile("regular expression|正则表达式"))
+        expect(user.front.locator(".warning")).to_contain_text(re.compile("numbering|编号"))
         self.assert_sound(user, "numbers")
         for text, status in (("13800138000", 400), ("desk@example.org", 200)):
             self.assertEqual(self.ask(key=key, messages=[{"role": "user", "content": text}]).status_code, status)

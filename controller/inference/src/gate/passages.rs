@@ -66,8 +66,9 @@ impl RequestContentGate {
         for source in sources.iter_mut() {
             self.mask_keys_and_numbers(&mut source.attributes);
         }
-        let texts = sources.iter_mut().flat_map(client_texts).chain(query);
-        self.check_quotations(texts.collect()).await
+        let mut texts: Vec<_> = sources.iter_mut().flat_map(client_texts).collect();
+        texts.extend(query);
+        self.check_quotations(texts).await
     }
 
     /// A masked number becomes a string.
