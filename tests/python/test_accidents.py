@@ -290,8 +290,8 @@ class Room(Site):
         bed.until("alarms", lambda: all("no_room" in bed.izar("--json status", node) for node in ALL))
         self.wait_for_alert("IzarStorageRefused", f"controller {C3} is nearly full")
         self.assertEqual(self.upload(C1).status_code, 507)
-        self.assertEqual(status("POST /v1/responses", {**TURN, "store": True}), 507)
-        self.assertEqual(status("POST /v1/responses", TURN), 200)
+        self.assertEqual(status("POST /v1/responses", TURN), 507)
+        self.assertEqual(status("POST /v1/responses", {**TURN, "store": False}), 200)
         self.assertEqual(status("POST /v1/chat/completions", CHAT, audited), 200)
         padded = {"content": json.dumps(CHAT) + " " * 70_000, "headers": {"Content-Type": "application/json"}}
         self.assertEqual(bed.request(audited, "POST /v1/chat/completions", **padded).status_code, 507)

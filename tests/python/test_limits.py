@@ -661,7 +661,8 @@ class Capacity(Calls):
             return found["score"]
 
         self.assertGreater(score("4".ljust(row.limit - 1) + "7"), score("4"))
-        self.assertEqual(score("4".ljust(row.limit) + "7"), score("4"))
+        too_long = self.post(f"/v1/vector_stores/{store}/search", {"query": "4".ljust(row.limit) + "7"})
+        self.check_refused(row, too_long, f"than {row.limit}")
         # Leading spaces do not count.
         self.assertEqual(score("7".rjust(row.limit + 1)), score("7"))
 

@@ -269,7 +269,9 @@ impl BenchmarkEngineDriver {
     }
 
     fn poll(&mut self) -> anyhow::Result<JobEventList> {
-        let events = self.engine.poll(Instant::now());
+        let mut events = self.engine.poll(Instant::now());
+        // It is neither output nor an end, and `Done` has the same count.
+        events.retain(|(_, event)| !matches!(event, JobEvent::CacheHit(_)));
         if let EngineLifecycle::LoadFailed(reason) | EngineLifecycle::Broken(reason) =
             self.engine.state()
         {

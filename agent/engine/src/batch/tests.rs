@@ -195,10 +195,13 @@ fn an_answer_says_how_much_of_its_prompt_came_from_the_cache() {
     let mut cached = |prompt: &[TokenId], delivered: &[TokenId]| {
         b.submit(0, job(prompt, delivered, 1 + delivered.len() as u32));
         let step = b.schedule().unwrap();
-        let last = answer(&mut b, &step, 9).pop();
-        let Some((_, JobEvent::Done { usage, .. })) = last else {
+        let mut events = answer(&mut b, &step, 9).into_iter().map(|(_, event)| event);
+        let last = events.next_back();
+        let Some(JobEvent::Done { usage, .. }) = last else {
             panic!("{last:?}")
         };
+        let before_token = events.rev().nth(1);
+        assert_eq!(before_token, JobEvent::cache_hit(usage.cached_tokens));
         (usage.prompt_tokens, usage.cached_tokens)
     };
     let prompt: Vec<TokenId> = (10..60).collect();

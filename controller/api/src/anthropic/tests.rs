@@ -292,7 +292,7 @@ fn a_whole_answer_has_a_block_for_each_kind_of_content() {
     let content = json!([
         {"type": "thinking", "thinking": "hm", "signature": thinking_signature(&head())},
         {"type": "tool_use", "id": ids[0], "name": "f", "input": {"z": 1, "a": 2}},
-        {"type": "tool_use", "id": ids[1], "name": "f", "input": {}},
+        {"type": "tool_use", "id": ids[1], "name": "f", "input": {"INVALID_JSON": "{\"z\":"}},
     ]);
     assert_eq!(whole["content"].to_string(), content.to_string());
     assert_eq!(whole["stop_reason"], "tool_use");

@@ -260,7 +260,6 @@ impl AnswerWordFilter {
 #[cfg(test)]
 mod tests {
     use AnswerPartKind::{Arguments, Call, Reasoning, Text};
-    use izar_common::id::Hash;
 
     use super::*;
 
@@ -276,7 +275,7 @@ mod tests {
 
     fn filter_for(list: &str, is_structured: bool) -> AnswerWordFilter {
         let word_list_check = WordListWithPromptFindings {
-            version: Hash([0; 32]),
+            version: None,
             list: WordList::parse(list).unwrap().into(),
             findings: FilterFindings::default(),
             answer_syntax: if is_structured {
