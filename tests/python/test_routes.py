@@ -395,7 +395,7 @@ class Hosted(Hosting):
 
         self.provider.script = script()
         private = {"user": "teller", "metadata": {"case": "teller"}, "headers": {"X-Teller": "teller"}}
-        messages = [{"role": "user", "content": "hello", "name": "teller"}]
+        messages = [{"role": "user", "content": "hello", "phase": "teller"}]
         answer = self.ask("mixed", messages=messages, temperature=0.7, **private)
         [(headers, body)] = self.provider.requests
         expected = {"model": "deepseek-flash", "messages": said("hello"), "temperature": 0.7, "max_tokens": 16}
