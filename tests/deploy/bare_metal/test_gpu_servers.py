@@ -136,7 +136,8 @@ class GpuServers(unittest.TestCase):
         answer = self.answer("card")
         self.assertGreater(self.launches(), before)
 
-        self.sh("c1", f"izar agents cordon a1 && izar models deploy cpu --device cpu --quant f32 {small} && izar agents uncordon a1")
+        deploy = f"izar models deploy cpu --device cpu --quant f32 {small}"
+        self.sh("c1", f"izar agents cordon a1 && {deploy} && izar agents uncordon a1")
         self.assertEqual(answer, self.answer("cpu"))
 
     def test_5_a_second_run_changes_nothing(self):

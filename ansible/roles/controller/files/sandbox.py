@@ -21,7 +21,8 @@ def has_seccomp(libc: ctypes.CDLL) -> bool:
 
 
 def has_landlock(libc: ctypes.CDLL) -> bool:
-    version: int = libc.syscall(LANDLOCK_CREATE_RULESET_SYSCALL, None, ctypes.c_size_t(0), LANDLOCK_CREATE_RULESET_VERSION)
+    size = ctypes.c_size_t(0)
+    version: int = libc.syscall(LANDLOCK_CREATE_RULESET_SYSCALL, None, size, LANDLOCK_CREATE_RULESET_VERSION)
     return version > 0
 
 
