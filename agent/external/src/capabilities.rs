@@ -223,9 +223,8 @@ fn trial_job(prompt: Vec<TokenId>) -> anyhow::Result<WorkerJob> {
 
 /// Runs a job with the checks that every answer gets, and drops its tokens.
 async fn run_trial(engine: &RunningEngine, job: &WorkerJob) -> anyhow::Result<FinishReason> {
-    // Nobody reads the events, so there must be room for every token and a cache hit.
     let (event_sender, _tokens) =
-        mpsc::channel::<(u64, JobEvent)>(job.sampling.max_tokens as usize + 1);
+        mpsc::channel::<(u64, JobEvent)>(job.sampling.max_tokens as usize);
     let answered = engine
         .start_answer(TRIAL_JOB_ID, job, &event_sender)
         .run_request(job, None)

@@ -63,6 +63,8 @@ pub struct AnswerRelay<'a> {
     usage: TokenUsage,
     /// Whether the engine has said how many tokens it found in its cache.
     has_cached_count: bool,
+    /// Whether a cache hit is still to be announced. A trial announces none: its channel has room only for tokens.
+    announces_cache_hit: bool,
     /// How many tokens of the prompt the client has got before the answer.
     echo_len: u32,
     job_id: u64,
@@ -99,6 +101,7 @@ impl RunningEngine {
         event_sender: &JobEventSender,
     ) -> JobEvent {
         let mut answer = self.start_answer(job_id, job, event_sender);
+        answer.announces_cache_hit = true;
         let mut blocks = PromptBlocks::default();
         let reused_tokens = self.record_in_cache(job, &job.prompt, &mut blocks);
         let finished = async {
@@ -177,6 +180,7 @@ impl RunningEngine {
                 ..TokenUsage::default()
             },
             has_cached_count: false,
+            announces_cache_hit: false,
             job_id,
             event_sender,
         }
@@ -357,8 +361,8 @@ impl AnswerRelay<'_> {
             {
                 // Only a count that comes before the tokens can help an answer that is cut short.
                 if let Some(hit) = JobEvent::cache_hit(cached)
-                    && !self.has_cached_count
                     && position == 0
+                    && std::mem::take(&mut self.announces_cache_hit)
                 {
                     self.event_sender.send((self.job_id, hit)).await?;
                 }
