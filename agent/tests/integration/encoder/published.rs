@@ -96,10 +96,7 @@ fn a_cut_pair_keeps_its_template_and_its_texts_stay_text() {
             shown.contains("Be strict") && shown.ends_with("the query?"),
             "{shown}"
         );
-        assert_eq!(
-            pair.tokens.iter().filter(|token| **token == marker).count(),
-            1
-        );
+        assert_eq!(pair.iter().filter(|token| **token == marker).count(), 1);
     }
 }
 

@@ -93,7 +93,7 @@ async fn a_failure_after_the_first_text_becomes_the_last_event() {
 #[tokio::test]
 async fn an_empty_answer_still_has_its_role_and_its_end() {
     let (client, _head, body) = stream();
-    client.finish(0, FinishReason::Stop.into(), USAGE, false);
+    client.finish(0, FinishReason::Stop.into(), USAGE);
     let text = all(body).await;
     assert!(
         text.contains("\"role\":\"assistant\"") && text.ends_with("data: [DONE]\n\n"),
@@ -160,7 +160,7 @@ async fn an_event_id_counts_the_events_of_all_choices() {
     client.send_text(1, &shown("x"), Instant::now()).unwrap();
     client.send_text(1, &shown("y"), Instant::now()).unwrap();
     client.end_choice(0, FinishReason::Stop.into()).unwrap();
-    client.finish(1, FinishReason::Stop.into(), USAGE, false);
+    client.finish(1, FinishReason::Stop.into(), USAGE);
     let text = all(body).await;
     let ids: Vec<&str> = text
         .lines()
@@ -181,7 +181,7 @@ async fn each_choice_has_its_own_beginning_and_end() {
         "an error can still become the status"
     );
     client.send_text(0, &shown("x"), Instant::now()).unwrap();
-    client.finish(0, FinishReason::Length.into(), USAGE, false);
+    client.finish(0, FinishReason::Length.into(), USAGE);
     let text = all(body).await;
     let request = [
         r#"{"index":0,"delta":{"role""#,
@@ -202,7 +202,7 @@ async fn each_choice_has_its_own_beginning_and_end() {
     let mut client = ClientSink::non_streaming(tx, 2);
     client.send_text(1, &shown("one"), Instant::now()).unwrap();
     client.end_choice(1, FinishReason::Length.into()).unwrap();
-    client.finish(0, FinishReason::Stop.into(), USAGE, false);
+    client.finish(0, FinishReason::Stop.into(), USAGE);
     let answers: Vec<_> = rx
         .await
         .unwrap()

@@ -165,7 +165,7 @@ fn serve(fixture: &Fixture, from: Option<&StreamCursor>, order: &[(usize, usize)
         };
         turns[choice] = None;
         if turns.iter().all(Option::is_none) {
-            client.finish(choice as u32, finish.into(), TokenUsage::default(), false);
+            client.finish(choice as u32, finish.into(), TokenUsage::default());
             return everything(body);
         }
         client.end_choice(choice as u32, finish.into()).unwrap();
