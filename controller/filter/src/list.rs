@@ -501,7 +501,7 @@ mod tests {
         let added = |text| {
             let list = WordList::parse_for_provider(text).unwrap();
             let last = list.categories().last().unwrap();
-            (last.name == PROVIDER_CATEGORY_NAME).then(|| last.pii_kinds.len())
+            (last.name == PROVIDER_CATEGORY_NAME).then_some(last.pii_kinds.len())
         };
         assert_eq!(added(None), Some(4));
         assert_eq!(added(Some("[a] block\nx")), Some(4));
