@@ -86,8 +86,32 @@ for (int i = 0; i < 8; i++) out[(T / 32 * 16 + i / 2 % 2 * 8 + T % 32 / 4) * 16 
 BOTH_SHARED = "%8, %9, 1, 1, 1, 0, 0"
 
 WAIT_FOR_GRID = 'asm volatile("griddepcontrol.wait;" ::: "memory");'
-# The attribute of a programmatic dependent launch.
-STARTS_EARLY = 6
+# The attributes of a cluster, and of a programmatic dependent launch.
+CLUSTER_SIZE, STARTS_EARLY = 4, 6
+
+# The second warp copies for the first.
+PRODUCER = """__shared__ float s[32]; __shared__ unsigned long long full;
+if (T == 0) asm volatile("mbarrier.init.shared::cta.b64 [%0], ARRIVALS;" :: "r"(SHARED(&full)) : "memory");
+__syncthreads();
+if (T >= 32) {
+    asm volatile("cp.async.ca.shared.global [%0], [%1], 4;" :: "r"(SHARED(s + T - 32)), "l"(a + T) : "memory");
+    asm volatile("cp.async.mbarrier.arrive.noinc.shared::cta.b64 [%0];" :: "r"(SHARED(&full)) : "memory");
+    return;
+}
+for (unsigned done = 0; !done;) {
+    asm volatile("{ .reg .pred p; mbarrier.try_wait.parity.shared::cta.b64 p, [%1], PARITY; selp.u32 %0, 1, 0, p; }"
+        : "=r"(done) : "r"(SHARED(&full)) : "memory");
+}
+out[T] = s[T];"""
+
+SYNC_CLUSTER = 'asm volatile("barrier.cluster.arrive.aligned; barrier.cluster.wait.aligned;" ::: "memory");'
+# Two blocks swap their numbers.
+SWAP = """__shared__ float4 s[32]; float4 x; unsigned other;
+s[T] = ((float4 *)a)[32 * blockIdx.x + T]; BEFORE
+asm("mapa.shared::cluster.u32 %0, %1, %2;" : "=r"(other) : "r"(SHARED(s + T)), "r"(1 - blockIdx.x));
+asm volatile("ld.shared::cluster.v4.f32 {%0,%1,%2,%3}, [%4];"
+    : "=f"(x.x), "=f"(x.y), "=f"(x.z), "=f"(x.w) : "r"(other) : "memory");
+((float4 *)out)[32 * blockIdx.x + T] = x; AFTER"""
 
 TYPES = {"f16": "half", "bf16": "__nv_bfloat16"}
 
@@ -318,6 +342,25 @@ class Hopper(Driver):
     def test_a_dependent_launch_that_never_waits_and_an_unknown_attribute_are_refused(self):
         self.assertRaisesRegex(Fault, "Ex: 1$", self.launch_ex, "out[T] = a[T];", attribute=STARTS_EARLY)
         self.assertRaisesRegex(Fault, "Ex: 1$", self.launch_ex, WAIT_FOR_GRID, attribute=STARTS_EARLY + 1)
+
+    def test_a_barrier_in_shared_memory_opens_when_its_copies_have_arrived(self):
+        assert_array_equal(self.compute(filled(PRODUCER, ARRIVALS=32, PARITY=0), 64)[:32], A[32:64])
+
+    def test_a_wait_for_the_wrong_phase_is_found(self):
+        self.assert_found("depends on the order|wait for ever", filled(PRODUCER, ARRIVALS=32, PARITY=1), 64)
+
+    def test_a_barrier_that_never_opens_is_found(self):
+        self.assert_found("all warps wait for ever", filled(PRODUCER, ARRIVALS=33, PARITY=0), 64)
+
+    def swap_in_cluster(self, after):
+        config = LaunchConfig((2, 1, 1), (32, 1, 1), 0, 0, (c_uint * 18)(CLUSTER_SIZE, 0, 2, 1, 1), 1)
+        module = self.create("cuModuleLoadData", compiled(filled(SWAP, BEFORE=SYNC_CLUSTER, AFTER=after), self.TARGET))
+        self.call("cuLaunchKernelEx", byref(config), module, self.arguments(), 0)
+        return self.read(self.out)[:256]
+
+    def test_the_blocks_of_a_cluster_read_each_other_until_they_end(self):
+        assert_array_equal(self.swap_in_cluster(SYNC_CLUSTER), numpy.roll(A[:256], 128))
+        self.assertRaises(Fault, self.swap_in_cluster, "")
 
     def test_wgmma_multiplies_tiles_and_fragments(self):
         left, right = A.reshape(64, 16), B.reshape(16, 64)[:, 16:32]

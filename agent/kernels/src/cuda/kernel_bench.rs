@@ -82,7 +82,7 @@ pub fn run(
         report(CaseResult {
             name: case.name,
             bytes: workload.bytes,
-            operations: workload.operations,
+            operations: workload.flops,
             variants: variants.iter().zip(hashes).map(measure).collect(),
         });
     }

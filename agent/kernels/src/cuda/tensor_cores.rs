@@ -35,15 +35,40 @@ struct CudaKernel {
     defines: Vec<(&'static str, usize)>,
 }
 
-/// The kernel's parameters are the `inputs`, the `outputs`, and a struct of `scalars`. An absent buffer is null.
+/// The threads that only copy, in a kernel that has a producer; see `pipeline.cu`.
+const PRODUCER_THREADS: usize = 128;
+/// The room for the barriers between those threads and the others.
+const BARRIER_BYTES: usize = 256;
+
+/// The kernel's parameters are the `inputs`, the `outputs`, a struct of `scalars`, and a struct of `tensor_maps` if it has
+/// any. An absent buffer is null.
+#[derive(Default)]
 struct KernelLaunch<'a> {
     grid: [usize; 2],
+    /// So many consecutive blocks run at the same time, and can read each other's shared memory. Only on Hopper.
+    cluster_blocks: Option<usize>,
     shared_bytes: usize,
     inputs: &'a [Option<&'a GpuBuffer>],
     outputs: &'a [Option<&'a GpuBuffer>],
     scalars: &'a [usize],
+    tensor_maps: &'a [TensorMap],
     /// Whether it may start while earlier kernels run. It must then call `wait_for_earlier_kernels`.
     may_start_early: bool,
+}
+
+/// Describes an input of `[rows, matrices, stride]` bytes to Hopper's copy engine, the TMA. It copies boxes from one matrix
+/// into `swizzled` tiles, and fills in zeros for what lies outside.
+#[derive(Debug, Clone, Copy)]
+struct TensorMap {
+    /// Its place among the `inputs`.
+    input: usize,
+    rows: usize,
+    matrices: usize,
+    stride: usize,
+    row_bytes: usize,
+    box_rows: usize,
+    /// 64 or 128.
+    box_bytes: usize,
 }
 
 impl CudaKernel {

@@ -23,6 +23,11 @@ pub struct Counters {
 }
 
 impl Counters {
+    pub fn load_sectors(&mut self, count: u64) {
+        self.sectors += count;
+        self.loaded += count;
+    }
+
     /// Accesses are aligned and have at most 16 bytes, so each lies in one sector.
     pub fn global(&mut self, addresses: &Lanes<u64>, active: Mask, is_store: bool) {
         let mut all = *addresses;

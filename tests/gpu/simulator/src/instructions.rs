@@ -18,29 +18,44 @@ macro_rules! with_type {
 }
 
 mod access;
+mod barriers;
 mod convert;
 mod floats;
 mod integers;
 mod lanes;
 mod matrix;
+mod tensor_maps;
 mod warpgroup;
 
+pub use self::barriers::MemoryBarrier;
+pub use self::tensor_maps::TensorMap;
 use crate::Result;
 use crate::kernel::Names;
 use crate::memory::Block;
 use crate::ptx::{self, Instruction};
 use crate::warp::{Register, Value, Warp};
 
-type Run = Box<dyn Fn(&mut Warp, &mut Block<'_>) -> Result + Send + Sync>;
+type Run<T = ()> = Box<dyn Fn(&mut Warp, &mut Block<'_>) -> Result<T> + Send + Sync>;
 
 pub enum Action {
     Compute(Run),
     /// Runs when all lanes that the register names have arrived.
     Together(Register, Run),
-    /// Waits for the whole block.
-    Barrier,
+    /// Is tried until it returns true.
+    Wait(Run<bool>),
+    Barrier(Barrier),
+    /// The register has its number, and so many threads meet there.
+    NamedBarrier(Register, usize),
     Branch(usize),
     Exit,
+}
+
+/// Whom a warp waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Barrier {
+    Block,
+    Named { id: u32, threads: usize },
+    Cluster,
 }
 
 /// The operands of one instruction.
@@ -59,16 +74,32 @@ pub fn compile(instruction: &Instruction<'_>, names: &mut Names<'_>) -> Result<A
         ["bra"] | ["bra", "uni"] => Ok(Action::Branch(operands.names.label(operands.text(0)?)?)),
         ["ret" | "exit"] => Ok(Action::Exit),
         ["trap"] => compute(|_, _| Err("the kernel trapped".into())),
-        ["bar" | "barrier", "sync"] if operands.texts == ["0"] => Ok(Action::Barrier),
+        ["bar" | "barrier", "sync"] if operands.texts == ["0"] => {
+            Ok(Action::Barrier(Barrier::Block))
+        }
+        ["bar", "sync"] => Ok(Action::NamedBarrier(
+            operands.one(0)?,
+            operands.constant(1)?,
+        )),
+        // A warp counts as arrived only once it waits.
+        ["barrier", "cluster", "arrive", ..] => compute(|_, _| Ok(())),
+        ["barrier", "cluster", "wait", ..] => Ok(Action::Barrier(Barrier::Cluster)),
+        ["mbarrier", ..] | ["cp", "async", "mbarrier", ..] => barriers::compile(words, operands),
+        ["cp", "async", "bulk", ..] => tensor_maps::compile(words, operands),
+        // Registers are not counted.
+        ["setmaxnreg", "inc" | "dec", "sync", "aligned", "u32"] => compute(|_, _| Ok(())),
         // Every store is visible at once.
         ["membar" | "fence", ..] => compute(|_, _| Ok(())),
         // Kernels run one after the other, and there is no cache.
-        ["griddepcontrol", "wait" | "launch_dependents"] | ["prefetch", "global", "L2"] => {
-            compute(|_, _| Ok(()))
-        }
+        ["griddepcontrol", "wait" | "launch_dependents"]
+        | ["prefetch", "global", "L2"]
+        | ["prefetch", "tensormap"]
+        | ["createpolicy", "fractional", _, "b64"] => compute(|_, _| Ok(())),
         ["wgmma", ..] => warpgroup::compile(words, operands),
         ["bar" | "shfl" | "vote" | "activemask", ..] => lanes::compile(words, operands),
-        ["ld" | "st" | "cvta" | "cp" | "atom" | "red", ..] => access::compile(words, operands),
+        ["ld" | "st" | "cvta" | "cp" | "atom" | "red" | "mapa", ..] => {
+            access::compile(words, operands)
+        }
         ["wmma" | "mma" | "ldmatrix", ..] => matrix::compile(words, operands),
         ["mov" | "selp" | "cvt" | "setp", ..] => convert::compile(words, operands),
         [ref name @ .., kind] if kind.contains('f') => floats::compile(name, kind, operands),

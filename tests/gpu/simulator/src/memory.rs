@@ -9,6 +9,7 @@ use memmap2::{MmapMut, MmapOptions};
 
 use crate::Result;
 use crate::counters::Counters;
+use crate::instructions::MemoryBarrier;
 use crate::settings::SETTINGS;
 use crate::warp::{LANES, Lanes, Mask, Warp, has};
 
@@ -27,9 +28,12 @@ pub struct Global(BTreeMap<u64, MmapMut>);
 /// All that the warps of a block share.
 pub struct Block<'a> {
     pub global: &'a mut Global,
-    pub shared: Vec<u8>,
-    /// `local_bytes` for each thread.
-    pub local: Vec<u8>,
+    pub own: BlockMemory,
+    /// That of the cluster's other blocks, by their ranks.
+    pub cluster: Vec<BlockMemory>,
+    pub rank: usize,
+    /// How often any `mbarrier` has opened.
+    pub completed_phases: u64,
     pub local_bytes: usize,
     pub parameters: Vec<u8>,
     pub counters: Counters,
@@ -39,6 +43,28 @@ pub struct Block<'a> {
     pub is_corrupt: bool,
     /// If set, collects the address and the former content of each global store.
     pub journal: Option<Vec<(u64, Vec<u8>)>>,
+}
+
+#[derive(Clone, Default)]
+pub struct BlockMemory {
+    pub shared: Vec<u8>,
+    /// `local_bytes` for each thread.
+    pub local: Vec<u8>,
+    /// By their offsets in shared memory.
+    pub barriers: BTreeMap<u32, MemoryBarrier>,
+}
+
+impl BlockMemory {
+    pub fn reset(&mut self, shared_bytes: usize, local_bytes: usize) {
+        for (memory, bytes) in [
+            (&mut self.shared, shared_bytes),
+            (&mut self.local, local_bytes),
+        ] {
+            memory.clear();
+            memory.resize(bytes, 0);
+        }
+        self.barriers.clear();
+    }
 }
 
 impl Global {
@@ -103,6 +129,13 @@ impl Global {
 }
 
 impl Block<'_> {
+    /// Turns to another block of the cluster.
+    pub fn enter(&mut self, rank: usize) {
+        std::mem::swap(&mut self.own, &mut self.cluster[self.rank]);
+        std::mem::swap(&mut self.own, &mut self.cluster[rank]);
+        self.rank = rank;
+    }
+
     pub fn load<const N: usize>(
         &mut self,
         warp: &Warp,
@@ -166,10 +199,10 @@ impl Block<'_> {
             let (region, stride): (&mut [u8], _) = match base {
                 SHARED => {
                     self.counters.shared(addresses, inside, N);
-                    (&mut self.shared, 0)
+                    (&mut self.own.shared, 0)
                 }
                 LOCAL => (
-                    &mut self.local[warp.index * LANES * self.local_bytes..],
+                    &mut self.own.local[warp.index * LANES * self.local_bytes..],
                     self.local_bytes,
                 ),
                 PARAMETERS => (&mut self.parameters, 0),

@@ -33,12 +33,19 @@ pub struct Warp {
 pub struct Slot(pub Lanes<u32>);
 
 /// One lane's bytes on their way to shared memory, inverted as they are stored.
+#[derive(Clone)]
 pub struct Copying {
     pub lane: usize,
     pub group: usize,
     pub offset: usize,
     pub bytes: [u8; 16],
     pub size: usize,
+}
+
+impl Copying {
+    pub fn finish(self, shared: &mut [u8]) {
+        shared[self.offset..][..self.size].copy_from_slice(&self.bytes[..self.size]);
+    }
 }
 
 /// A type that registers can hold. Signed integers extend their sign.

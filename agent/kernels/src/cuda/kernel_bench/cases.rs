@@ -13,6 +13,8 @@ use crate::cuda::gpu::{Gpu, GpuBuffer};
 use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
 use crate::cuda::linear::MatmulEpilogue;
 use crate::cuda::matrix::{GpuMatrix, WeightEncoding};
+use crate::cuda::tensor_cores::AttentionPlans;
+use crate::linear::PendingNorm;
 use crate::{BLOCK_TOKENS, GqaShape, LinearInput, MlaShape, PackedWeightFormat, WeightRow};
 
 /// A graph goes through at least this many bytes of weights or keys.
@@ -28,7 +30,9 @@ const MATRICES: [(&str, [usize; 2]); 4] = [
     ("gate_up", [37_888, 3584]),
     ("down", [3584, 18_944]),
 ];
-const MATMUL_ROWS: [usize; 6] = [1, 16, 32, 64, 128, 2048];
+const MATMUL_ROWS: [usize; 7] = [1, 16, 32, 64, 128, 256, 2048];
+/// The keys of each stream in the case of a whole layer.
+const LAYER_KEYS: usize = 160;
 /// The sequences, the new rows of each, and its keys.
 const ATTENTION_STEPS: [[usize; 3]; 7] = [
     [1, 1, 160],
@@ -67,6 +71,11 @@ enum CaseKind {
         is_latent: bool,
         step: [usize; 3],
     },
+    /// All kernels of a layer in turn, which shows how well each starts while the one before it ends.
+    Layer {
+        format: Format,
+        rows: usize,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -79,16 +88,32 @@ enum Format {
 /// A case with its operands on the GPU.
 pub struct Workload {
     pub bytes: f64,
-    pub operations: f64,
+    pub flops: f64,
     /// How often a graph repeats the operation.
     pub launches: usize,
-    operation: Box<dyn Fn(&Gpu, usize) -> Tensor<2> + Send + Sync>,
+    operations: Vec<Operation>,
 }
 
+/// Launches with the nth copy of its weights or keys. All launches of a step share their plans.
+type Operation = Box<dyn Fn(&Gpu, usize, &AttentionPlans) -> Tensor<2> + Send + Sync>;
+
 impl Workload {
-    /// Launches the operation `count` times, and returns the last result.
+    /// Launches the operations `count` times, and returns the last result.
     pub fn run(&self, gpu: &Gpu, count: usize) -> Tensor<2> {
-        (self.operation)(gpu, count)
+        let plans = &AttentionPlans::default();
+        let launch = |nth| self.operations.iter().map(move |run| run(gpu, nth, plans));
+        (0..count)
+            .flat_map(launch)
+            .reduce(|_, last| last)
+            .expect("it runs once")
+    }
+
+    fn then(mut self, next: Self) -> Self {
+        self.bytes += next.bytes;
+        self.flops += next.flops;
+        self.launches = self.launches.min(next.launches);
+        self.operations.extend(next.operations);
+        self
     }
 }
 
@@ -104,6 +129,10 @@ pub fn all() -> Vec<Case> {
                     rows,
                 },
             }));
+            cases.push(Case {
+                name: format!("{format:?} rows={rows} layer").to_lowercase(),
+                kind: CaseKind::Layer { format, rows },
+            });
         }
     }
     for (name, is_latent) in [("gqa", false), ("mla", true)] {
@@ -118,29 +147,43 @@ pub fn all() -> Vec<Case> {
 /// Cases with the same matrix share its copies.
 pub fn prepare(gpu: &Gpu, cases: &[Case]) -> Vec<Workload> {
     let mut matrices = HashMap::new();
+    let mut copies = |format, shape| {
+        let create = || matrix_copies(gpu, format, shape);
+        Arc::clone(matrices.entry((format, shape)).or_insert_with(create))
+    };
     let prepare_one = |case: &Case| match case.kind {
         CaseKind::Matmul {
             format,
             shape,
             rows,
-        } => {
-            let copies = matrices
-                .entry((format, shape))
-                .or_insert_with(|| matrix_copies(gpu, format, shape));
-            matmul(gpu, copies.clone(), rows)
-        }
+        } => matmul(gpu, copies(format, shape), rows, false),
         CaseKind::Attention { is_latent, step } => attention(gpu, is_latent, step),
+        CaseKind::Layer { format, rows } => {
+            let [qkv, output, gate_up, down] = MATRICES.map(|(_, shape)| copies(format, shape));
+            let step = match rows {
+                ..=256 => [rows, 1, LAYER_KEYS],
+                _ => [1, rows, rows],
+            };
+            matmul(gpu, qkv, rows, true)
+                .then(attention(gpu, false, step))
+                .then(matmul(gpu, output, rows, false))
+                .then(matmul(gpu, gate_up, rows, true))
+                .then(matmul(gpu, down, rows, false))
+        }
     };
     cases.iter().map(prepare_one).collect()
 }
 
-fn matmul(gpu: &Gpu, copies: Arc<Vec<GpuMatrix>>, rows: usize) -> Workload {
+fn matmul(gpu: &Gpu, copies: Arc<Vec<GpuMatrix>>, rows: usize, has_norm: bool) -> Workload {
     let GpuMatrix {
         outputs, inputs, ..
     } = copies[0];
     let dtype = copies[0].input_dtype();
-    let x = LinearInput::from(seeded_tensor(gpu, [rows, inputs]));
-    let x = gpu.wrap_as(gpu.norm_and_cast(x, dtype), [rows, inputs], dtype);
+    let mut x = seeded_tensor(gpu, [rows, inputs]);
+    if !has_norm {
+        x = gpu.wrap_as(gpu.norm_and_cast(x.into(), dtype), [rows, inputs], dtype);
+    }
+    let gain = has_norm.then(|| gpu.tensor(seeded_values(inputs, 4), [inputs]));
     let (epilogue, output_dtype) = if outputs > 2 * inputs {
         (MatmulEpilogue::SwiGlu(None), dtype)
     } else {
@@ -151,24 +194,21 @@ fn matmul(gpu: &Gpu, copies: Arc<Vec<GpuMatrix>>, rows: usize) -> Workload {
     };
     Workload {
         bytes: copies[0].bytes() as f64,
-        operations: (2 * rows * outputs * inputs) as f64,
+        flops: (2 * rows * outputs * inputs) as f64,
         launches: copies.len().max(MIN_GRAPH_LAUNCHES),
-        operation: Box::new(move |gpu, count| {
-            let forward = |matrix: &GpuMatrix| {
-                let matrix = GpuMatrix {
-                    gpu: gpu.clone(),
-                    ..matrix.clone()
-                };
-                matrix.forward_as(x.clone().into(), epilogue.clone(), output_dtype)
+        operations: vec![Box::new(move |gpu, nth, _| {
+            let matrix = GpuMatrix {
+                gpu: gpu.clone(),
+                ..copies[nth % copies.len()].clone()
             };
-            copies
-                .iter()
-                .cycle()
-                .take(count)
-                .map(forward)
-                .last()
-                .expect("it runs once")
-        }),
+            let norm = gain.clone().map(|weight| PendingNorm {
+                weight,
+                epsilon: 1e-6,
+                casts: Default::default(),
+            });
+            let rows = x.clone();
+            matrix.forward_as(LinearInput { rows, norm }, epilogue.clone(), output_dtype)
+        })],
     }
 }
 
@@ -207,36 +247,25 @@ fn attention(gpu: &Gpu, is_latent: bool, [sequences, new_rows, keys]: [usize; 3]
     let queries = seeded_tensor(gpu, [rows, heads * key_dim]);
     Workload {
         bytes: bytes as f64,
-        operations: (rows * heads * (2 * keys - new_rows) * (key_dim + value_dim)) as f64,
+        flops: (rows * heads * (2 * keys - new_rows) * (key_dim + value_dim)) as f64,
         launches: caches.len().max(MIN_GRAPH_LAUNCHES),
-        operation: Box::new(move |gpu, count| {
-            let table = BlockTable::new(table.clone(), rows, BLOCK_TOKENS, keys);
-            let attend = |buffer: &GpuBuffer| {
-                let slots = gpu.wrap(buffer.clone(), [bytes / 4 / slot_len, slot_len]);
-                let mut cache = GpuKvCache::from_tensor(gpu, slots);
-                cache.dtype = DType::F16;
-                if is_latent {
-                    let queries = queries.clone().reshape([rows, heads, key_dim]);
-                    cache
-                        .attend_mla_as(LATENT, queries, &table, DType::BF16)
-                        .flatten(1, 2)
-                } else {
-                    cache.attend_cached(
-                        GROUPED,
-                        &GpuBuffer::from_tensor(queries.clone()),
-                        &table,
-                        DType::BF16,
-                    )
-                }
-            };
-            caches
-                .iter()
-                .cycle()
-                .take(count)
-                .map(attend)
-                .last()
-                .expect("it runs once")
-        }),
+        operations: vec![Box::new(move |gpu, nth, plans| {
+            let mut table = BlockTable::new(table.clone(), rows, BLOCK_TOKENS, keys);
+            table.plans = plans.clone();
+            let buffer = caches[nth % caches.len()].clone();
+            let slots = gpu.wrap(buffer, [bytes / 4 / slot_len, slot_len]);
+            let mut cache = GpuKvCache::from_tensor(gpu, slots);
+            cache.dtype = DType::F16;
+            if is_latent {
+                let queries = queries.clone().reshape([rows, heads, key_dim]);
+                cache
+                    .attend_mla_as(LATENT, queries, &table, DType::BF16)
+                    .flatten(1, 2)
+            } else {
+                let queries = GpuBuffer::from_tensor(queries.clone());
+                cache.attend_cached(GROUPED, &queries, &table, DType::BF16)
+            }
+        })],
     }
 }
 

@@ -92,6 +92,7 @@ impl Gpu {
             outputs: &[Some(&out)],
             scalars: &[width, float_bits(f32::MAX)],
             may_start_early: true,
+            ..KernelLaunch::default()
         };
         // SAFETY: both buffers have these rows.
         unsafe { kernel.launch(self, launch) };
@@ -158,6 +159,7 @@ impl Gpu {
                 float_bits(x.norm.as_ref().map_or(0.0, |norm| norm.epsilon)),
             ],
             may_start_early: true,
+            ..KernelLaunch::default()
         };
         // SAFETY: a row of `x` and the gain have at least `inputs`, and the outputs were sized above.
         unsafe { kernel.launch(self, launch) };

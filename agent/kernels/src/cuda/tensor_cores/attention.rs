@@ -200,6 +200,7 @@ impl GpuKvCache {
             ],
             // It reads the plan without waiting.
             may_start_early: was_planned,
+            ..KernelLaunch::default()
         };
         let merge = KernelLaunch {
             grid: [
@@ -213,7 +214,12 @@ impl GpuKvCache {
         // SAFETY: the block table names only slots of this cache, no row has more than `max_keys`, and `queries` has
         // its rows.
         unsafe {
-            let files = &["wgmma.cu", "attention_splits.cu", "attention.cu"];
+            let files = &[
+                "wgmma.cu",
+                "pipeline.cu",
+                "attention_splits.cu",
+                "attention.cu",
+            ];
             self.kernel("flash_attend", files, tiling.threads(), &tiling)
                 .launch(gpu, launch);
             if plan.task_count > rows && !tiling.merges_in_last_block() {
@@ -280,6 +286,7 @@ impl GpuKvCache {
                 partial_capacity,
             ],
             may_start_early: false,
+            ..KernelLaunch::default()
         };
         let kernel = self.kernel(
             "flash_plan",

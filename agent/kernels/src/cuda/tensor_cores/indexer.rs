@@ -66,6 +66,7 @@ impl GpuKvCache {
             outputs: &[Some(scores)],
             scalars: &[max_keys],
             may_start_early: true,
+            ..KernelLaunch::default()
         };
         // SAFETY: the block table names only slots of this cache, and no row has more than `max_keys`.
         unsafe { kernel.launch(&self.gpu, launch) }

@@ -1,6 +1,7 @@
 //! Compiles CUDA C++ with NVRTC, and launches it through the driver.
 
 use std::ffi::{CStr, CString, c_void};
+use std::mem::MaybeUninit;
 
 use anyhow::{Context, bail};
 use cudarc::driver::sys::{self, CUfunction_attribute, CUresult};
@@ -8,7 +9,7 @@ use cudarc::driver::{DriverError, result};
 use cudarc::nvrtc;
 use izar_common::blob::hash;
 
-use super::{CudaKernel, KernelLaunch};
+use super::{CudaKernel, KernelLaunch, TensorMap};
 use crate::cuda::gpu::Gpu;
 use crate::cuda::{compiled, driver, stream};
 use crate::gpu_counters;
@@ -53,6 +54,8 @@ pub(super) unsafe fn submit(gpu: &Gpu, function: LoadedFunction, launch: KernelL
     let call = DriverCall {
         function,
         grid: launch.grid,
+        cluster_blocks: launch.cluster_blocks,
+        tensor_maps: launch.tensor_maps.to_vec(),
         shared_bytes: launch.shared_bytes,
         scalars: launch.scalars.iter().map(|scalar| *scalar as u32).collect(),
         starts_early: launch.may_start_early
@@ -69,6 +72,8 @@ pub(super) unsafe fn submit(gpu: &Gpu, function: LoadedFunction, launch: KernelL
 struct DriverCall {
     function: LoadedFunction,
     grid: [usize; 2],
+    cluster_blocks: Option<usize>,
+    tensor_maps: Vec<TensorMap>,
     shared_bytes: usize,
     scalars: Vec<u32>,
     starts_early: bool,
@@ -80,16 +85,34 @@ impl DriverCall {
         stream: sys::CUstream,
         mut pointers: Vec<u64>,
     ) -> Result<(), DriverError> {
+        let encode = |map: &TensorMap| map.encode(pointers[map.input]);
+        let mut maps: Vec<_> = self
+            .tensor_maps
+            .iter()
+            .map(encode)
+            .collect::<Result<_, _>>()?;
         let pointers = pointers.iter_mut().map(|at| std::ptr::from_mut(at).cast());
-        let mut parameters: Vec<*mut c_void> =
-            pointers.chain([self.scalars.as_mut_ptr().cast()]).collect();
-        let mut start_early = sys::CUlaunchAttribute {
+        let structs = [self.scalars.as_mut_ptr().cast(), maps.as_mut_ptr().cast()];
+        let mut parameters: Vec<*mut c_void> = pointers.chain(structs).collect();
+        let start_early = self.starts_early.then_some(sys::CUlaunchAttribute {
             id: sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION,
             pad: [0; 4],
             value: sys::CUlaunchAttributeValue {
                 programmaticStreamSerializationAllowed: 1,
             },
-        };
+        });
+        let cluster = self.cluster_blocks.map(|blocks| sys::CUlaunchAttribute {
+            id: sys::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_CLUSTER_DIMENSION,
+            pad: [0; 4],
+            value: sys::CUlaunchAttributeValue {
+                clusterDim: sys::CUlaunchAttributeValue_union__bindgen_ty_1 {
+                    x: blocks as u32,
+                    y: 1,
+                    z: 1,
+                },
+            },
+        });
+        let mut attributes: Vec<_> = start_early.into_iter().chain(cluster).collect();
         let config = sys::CUlaunchConfig {
             gridDimX: self.grid[0] as u32,
             gridDimY: self.grid[1] as u32,
@@ -99,8 +122,8 @@ impl DriverCall {
             blockDimZ: 1,
             sharedMemBytes: self.shared_bytes as u32,
             hStream: stream,
-            attrs: &raw mut start_early,
-            numAttrs: self.starts_early.into(),
+            attrs: attributes.as_mut_ptr(),
+            numAttrs: attributes.len() as u32,
         };
         let function = self.function.handle as sys::CUfunction;
         // SAFETY: the driver copies the parameters before it returns. The caller answers for what the kernel does.
@@ -113,6 +136,41 @@ impl DriverCall {
             )
         }
         .result()
+    }
+}
+
+impl TensorMap {
+    fn encode(&self, address: u64) -> Result<sys::CUtensorMap, DriverError> {
+        let sizes = [self.row_bytes, self.matrices, self.rows].map(|size| size as u64);
+        let strides = [self.stride, self.matrices * self.stride].map(|bytes| bytes as u64);
+        let box_sizes = [self.box_bytes, 1, self.box_rows].map(|size| size as u32);
+        let swizzle = match self.box_bytes {
+            64 => sys::CUtensorMapSwizzle::CU_TENSOR_MAP_SWIZZLE_64B,
+            _ => sys::CUtensorMapSwizzle::CU_TENSOR_MAP_SWIZZLE_128B,
+        };
+        let mut map = MaybeUninit::uninit();
+        // SAFETY: the arrays have three dimensions, and the driver fills the map unless it fails.
+        unsafe {
+            sys::cuTensorMapEncodeTiled(
+                map.as_mut_ptr(),
+                sys::CUtensorMapDataType::CU_TENSOR_MAP_DATA_TYPE_UINT8,
+                3,
+                address as *mut c_void,
+                sizes.as_ptr(),
+                strides.as_ptr(),
+                box_sizes.as_ptr(),
+                [1; 3].as_ptr(),
+                sys::CUtensorMapInterleave::CU_TENSOR_MAP_INTERLEAVE_NONE,
+                swizzle,
+                match std::env::var("IZAR_PROMOTION").as_deref() {
+                    Ok("128") => sys::CUtensorMapL2promotion::CU_TENSOR_MAP_L2_PROMOTION_L2_128B,
+                    _ => sys::CUtensorMapL2promotion::CU_TENSOR_MAP_L2_PROMOTION_L2_256B,
+                },
+                sys::CUtensorMapFloatOOBfill::CU_TENSOR_MAP_FLOAT_OOB_FILL_NONE,
+            )
+            .result()?;
+            Ok(map.assume_init())
+        }
     }
 }
 

@@ -29,6 +29,8 @@ const SOURCE_FILES: &[(&str, &str)] = source_files![
     "instructions.cu",
     "matmul.cu",
     "matmul_epilogue.cu",
+    "matmul_loaders.cu",
+    "pipeline.cu",
     "tiles.toml",
     "wgmma.cu"
 ];

@@ -18,7 +18,10 @@ use self::layout::{COLUMN_OUTPUTS, MAX_SPLIT_TILES, SplitKLayout, busy_tiles};
 pub use self::rope::RopeAndStore;
 use super::activations::{InputFormat, MatmulInput};
 use super::tiles::{MatmulTile, MatmulTiles};
-use super::{CudaKernel, KernelLaunch, element_type_id, float_bits};
+use super::{
+    BARRIER_BYTES, CudaKernel, KernelLaunch, PRODUCER_THREADS, TensorMap, element_type_id,
+    float_bits,
+};
 use crate::cuda::gpu::GpuBuffer;
 use crate::cuda::linear::{EpilogueArgs, MatmulEpilogue, RowToMatrixMapping};
 use crate::cuda::matrix::{GpuMatrix, WeightEncoding, stored_rows};
@@ -26,6 +29,9 @@ use crate::{LinearInput, gpu_counters};
 
 /// The size of `StagedRow` in `matmul_epilogue.cu`.
 const STAGED_ROW_BYTES: usize = 4 * (COLUMN_OUTPUTS + 4);
+
+/// Larger clusters are not portable.
+const MAX_CLUSTER_BLOCKS: usize = 8;
 
 /// How the rows of a matmul are divided into tiles.
 struct RowTiling<'a> {
@@ -136,7 +142,11 @@ impl GpuMatrix {
         gpu_counters::record_traffic(weight_bytes + x.bytes + residual_bytes, out.bytes);
 
         let rope = rope.as_ref();
-        let is_split = layout.whole_columns(mode) < layout.columns;
+        let tile = self.tile(tile_rows);
+        let whole_columns = layout.whole_columns(mode);
+        let has_clusters =
+            tile.cluster && whole_columns == 0 && layout.k_splits <= MAX_CLUSTER_BLOCKS;
+        let is_split = whole_columns < layout.columns && !has_clusters;
         let partials = is_split.then(|| gpu.workspace());
         let counters = is_split.then(|| gpu.zeroed_counters(MAX_SPLIT_TILES));
         let mut scalars = vec![
@@ -146,7 +156,7 @@ impl GpuMatrix {
             self.outputs,
             x.bytes / input_rows,
             span_sums.as_ref().map_or(0, |sums| sums.bytes / input_rows),
-            self.stored_inputs() * self.encoding.bits() / 8,
+            self.row_bytes(),
             self.matrices,
             stored_rows(self.outputs),
             (self.codes.len() - 1) * self.outputs.div_ceil(2),
@@ -156,7 +166,9 @@ impl GpuMatrix {
             layout.columns,
             layout.k_splits,
             layout.unsplit_columns,
-            layout.whole_columns(mode),
+            whole_columns,
+            tiling.tiles,
+            has_clusters.into(),
             if rope.is_some() {
                 2
             } else {
@@ -166,9 +178,17 @@ impl GpuMatrix {
             float_bits(swiglu_limit.unwrap_or(0.0)),
         ];
         scalars.extend(rope.map_or([0; 4], RopeAndStore::scalars));
-        let (kernel, shared_bytes) = self.kernel(tile_rows);
+        let (kernel, shared_bytes) = self.kernel(tile);
+        let mut blocks = tiling.tiles * layout.blocks(mode);
+        if tile.epilogue_rows.is_some() {
+            blocks = blocks.min(gpu.library.hardware.sm_count * tile.resident_blocks);
+        }
+        let tensor_maps = tile
+            .producer
+            .then(|| self.tensor_maps(tile, &x, input_rows));
         let launch = KernelLaunch {
-            grid: [tiling.tiles, layout.blocks(mode)],
+            grid: [blocks, 1],
+            cluster_blocks: has_clusters.then_some(layout.k_splits),
             shared_bytes,
             inputs: &[
                 Some(&x),
@@ -189,6 +209,7 @@ impl GpuMatrix {
                 rope.map(|rope| &rope.cache),
             ],
             scalars: &scalars,
+            tensor_maps: tensor_maps.as_ref().map_or(&[], |maps| maps),
             may_start_early: true,
         };
         // SAFETY: the buffers have these sizes, and a table names only rows of the result and matrices of this stack.
@@ -245,25 +266,65 @@ impl GpuMatrix {
         }
     }
 
-    /// The kernel for a size of tile, and its shared memory.
-    fn kernel(&self, tile_rows: usize) -> (CudaKernel, usize) {
+    /// Those of the input, and of the buffers with the first and the second half of the weights.
+    fn tensor_maps(&self, tile: &MatmulTile, x: &GpuBuffer, input_rows: usize) -> [TensorMap; 3] {
+        let inputs = TensorMap {
+            input: 0,
+            rows: input_rows.div_ceil(self.matrices),
+            matrices: self.matrices,
+            stride: x.bytes / input_rows,
+            row_bytes: self.inputs * self.input_format().dtype.size(),
+            box_rows: tile.rows,
+            box_bytes: 128,
+        };
+        let weights = |input, buffer: &GpuBuffer| TensorMap {
+            input,
+            rows: buffer.bytes / self.row_bytes(),
+            matrices: 1,
+            stride: self.row_bytes(),
+            row_bytes: self.row_bytes(),
+            box_rows: COLUMN_OUTPUTS / 2,
+            box_bytes: (tile.stage_inputs * self.encoding.bits() / 8).min(128),
+        };
+        let second = &self.codes[self.codes.len() - 1];
+        [inputs, weights(2, &self.codes[0]), weights(3, second)]
+    }
+
+    fn row_bytes(&self) -> usize {
+        self.stored_inputs() * self.encoding.bits() / 8
+    }
+
+    fn tile(&self, rows: usize) -> &MatmulTile {
+        let tile = self.tiles().tiles.iter().find(|tile| tile.rows == rows);
+        tile.expect("the tile is one of `tile_sizes`")
+    }
+
+    /// The kernel for a tile, and its shared memory.
+    fn kernel(&self, tile: &MatmulTile) -> (CudaKernel, usize) {
         let encoding = self.encoding;
-        let tiles = self.tiles();
-        let tile = tiles.tiles.iter().find(|tile| tile.rows == tile_rows);
-        let tile = tile.expect("the tile is one of `tile_sizes`");
         let stage_bytes = self.stage_bytes(tile);
+        let is_persistent = tile.epilogue_rows.is_some();
+        let epilogue_rows = tile.epilogue_rows.unwrap_or(tile.rows);
+        let epilogue_bytes = epilogue_rows * STAGED_ROW_BYTES;
+        let reserved_bytes = usize::from(is_persistent) * epilogue_bytes + BARRIER_BYTES;
         let stages = tile
             .stages
-            .min(self.gpu.library.hardware.shared_bytes / stage_bytes);
+            .min((self.gpu.library.hardware.shared_bytes - reserved_bytes) / stage_bytes);
+        // Unless the block is persistent, its epilogue takes the place of the stages.
+        let epilogue_at = usize::from(is_persistent) * stages * stage_bytes;
+        let end_of = |stages: usize| (stages * stage_bytes).max(epilogue_at + epilogue_bytes);
+        let producer_threads = usize::from(tile.producer) * PRODUCER_THREADS;
         let kernel = CudaKernel {
             name: "matmul",
             files: &[
                 "wgmma.cu",
+                "pipeline.cu",
                 "dequantize.cu",
                 "matmul_epilogue.cu",
+                "matmul_loaders.cu",
                 "matmul.cu",
             ],
-            threads: 32 * tile.warps,
+            threads: 32 * tile.warps + producer_threads,
             defines: vec![
                 ("ENCODING", encoding_id(encoding)),
                 ("IS_F16", (encoding == WeightEncoding::F16).into()),
@@ -271,7 +332,7 @@ impl GpuMatrix {
                 ("GROUP", encoding.group_size()),
                 ("SPAN", span(encoding)),
                 ("SCALE_BYTES", encoding.scale_bytes()),
-                ("SPLIT_INPUTS", tiles.split_inputs),
+                ("SPLIT_INPUTS", self.tiles().split_inputs),
                 ("TILE", tile.rows),
                 ("STAGE_INPUTS", tile.stage_inputs),
                 ("STAGE_BYTES", stage_bytes),
@@ -279,14 +340,21 @@ impl GpuMatrix {
                 ("RESIDENT_BLOCKS", tile.resident_blocks),
                 ("PREFETCH_LINES", tile.prefetch_lines),
                 ("WGMMA", tile.wgmma.into()),
+                ("PRODUCERS", producer_threads),
+                ("BARRIERS_AT", end_of(stages)),
+                ("CLUSTER", tile.cluster.into()),
+                ("PERSISTENT", is_persistent.into()),
+                ("EPILOGUE_AT", epilogue_at),
+                ("EPILOGUE_ROWS", epilogue_rows),
             ],
         };
-        // Short rows need fewer stages, which leaves room for more blocks.
-        let used_stages = stages.min(self.inputs.div_ceil(tile.stage_inputs));
-        (
-            kernel,
-            (used_stages * stage_bytes).max(tile.rows * STAGED_ROW_BYTES),
-        )
+        let shared_bytes = if tile.producer {
+            end_of(stages) + BARRIER_BYTES
+        } else {
+            // Short rows need fewer stages, which leaves room for more blocks.
+            end_of(stages.min(self.inputs.div_ceil(tile.stage_inputs)))
+        };
+        (kernel, shared_bytes)
     }
 
     /// The weights, inputs, span sums and scales of a stage. `matmul.cu` asserts that they fit.

@@ -79,6 +79,15 @@ pub struct MatmulTile {
     pub prefetch_lines: usize,
     #[serde(default)]
     pub wgmma: bool,
+    /// Whether four more warps do all copies, with the TMA.
+    #[serde(default)]
+    pub producer: bool,
+    /// Whether the blocks of a column's K splits form a cluster, and add them through shared memory.
+    #[serde(default)]
+    pub cluster: bool,
+    /// With this, a block is persistent: it takes tile after tile. Its epilogue takes this many rows at a time, in a buffer
+    /// of its own, while the producer already loads the next tile.
+    pub epilogue_rows: Option<usize>,
 }
 
 /// For heads that fit into the registers of one warp, and for wider ones, such as those of latent attention.
@@ -112,4 +121,7 @@ pub struct AttentionTile {
     /// Applies to heads of 64 and 128.
     #[serde(default)]
     pub wgmma: bool,
+    /// Whether four more warps do all copies.
+    #[serde(default)]
+    pub producer: bool,
 }

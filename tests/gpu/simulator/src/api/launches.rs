@@ -8,6 +8,7 @@ use super::{
     CURRENT, INVALID, INVALID_PTX, Locked, NO_BINARY, Out, Status, create, note, require, submit,
     take, wait,
 };
+use crate::instructions::TensorMap;
 use crate::kernel::Kernel;
 use crate::launch::Launch;
 use crate::server::{Server, Stream, Work};
@@ -20,10 +21,19 @@ struct LaunchConfig {
     block: [u32; 3],
     shared_bytes: u32,
     stream: usize,
-    attributes: *const u32,
+    attributes: *const LaunchAttribute,
     attribute_count: u32,
 }
 
+/// A `CUlaunchAttribute`.
+#[repr(C)]
+struct LaunchAttribute {
+    id: u32,
+    padding: u32,
+    value: [u32; 16],
+}
+
+const CLUSTER_SIZE: u32 = 4;
 /// The attribute of a programmatic dependent launch.
 const STARTS_EARLY: u32 = 6;
 
@@ -59,16 +69,35 @@ export! {
     ) {
         let attributes = std::ptr::null();
         let config = LaunchConfig { grid: [x, y, z], block: [a, b, c], shared_bytes, stream, attributes, attribute_count: 0 };
-        launch(server, &config, module, arguments)?
+        launch(server, &config, 1, module, arguments)?
     }
     fn cuLaunchKernelEx(server, config: &LaunchConfig, module: usize, arguments: *const *const u8) {
-        if config.attribute_count > 0 {
-            // SAFETY: an attribute begins with its id.
-            let id = unsafe { *config.attributes };
-            require(config.attribute_count == 1 && id == STARTS_EARLY, INVALID)?;
-            require(SETTINGS.cards[CURRENT.get()].architecture >= 90 && server.kernels[module].waits_for_grid, INVALID)?;
+        let mut cluster = 1;
+        for index in 0..config.attribute_count as usize {
+            // SAFETY: the caller passes so many.
+            let attribute = unsafe { &*config.attributes.add(index) };
+            let is_valid = match (attribute.id, attribute.value) {
+                (STARTS_EARLY, _) => server.kernels[module].waits_for_grid,
+                (CLUSTER_SIZE, [blocks @ 1..=8, 1, 1, ..]) => {
+                    cluster = blocks as usize;
+                    config.grid[0].is_multiple_of(blocks)
+                }
+                _ => false,
+            };
+            require(is_valid && SETTINGS.cards[CURRENT.get()].architecture >= 90, INVALID)?;
         }
-        launch(server, config, module, arguments)?
+        launch(server, config, cluster, module, arguments)?
+    }
+    // Only for bytes in three dimensions, with boxes as wide as their swizzle.
+    fn cuTensorMapEncodeTiled(
+        _, out: Out<TensorMap>, kind: u32, rank: u32, address: u64, sizes: &[u64; 3], strides: &[u64; 2], box_sizes: &[u32; 3],
+        steps: &[u32; 3], interleave: u32, swizzle: u32
+    ) {
+        require((kind, rank, interleave, *steps) == (0, 3, 0, [1; 3]), INVALID)?;
+        require(matches!((swizzle, box_sizes), (2, [64, 1, 1..=256]) | (3, [128, 1, 1..=256])), INVALID)?;
+        require([address, strides[0], strides[1]].iter().all(|bytes| bytes.is_multiple_of(16)) && !sizes.contains(&0), INVALID)?;
+        let [box_bytes, _, box_rows] = box_sizes.map(u64::from);
+        out.write(TensorMap { address, sizes: *sizes, strides: *strides, box_bytes, box_rows })
     }
 
     fn cuStreamCreate(mut server, out: Out<usize>) { out.write(new_stream(&mut server)) }
@@ -88,6 +117,7 @@ export_plain! {
 fn launch(
     mut server: Locked,
     config: &LaunchConfig,
+    cluster: usize,
     module: usize,
     arguments: *const *const u8,
 ) -> Status {
@@ -102,6 +132,7 @@ fn launch(
         kernel,
         grid: config.grid,
         block: config.block,
+        cluster,
         shared_bytes: shared as usize,
     };
     require(

@@ -14,7 +14,13 @@ pub struct Address {
     base: u64,
 }
 
+/// An address in a cluster's shared memory has the rank of its block above these bits.
+const RANK_SHIFT: u32 = 24;
+
 pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
+    if words.contains(&"L2::cache_hint") {
+        operands.texts = &operands.texts[..operands.texts.len() - 1];
+    }
     let is_hint = |word: &&str| {
         matches!(
             *word,
@@ -25,6 +31,7 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
                 | "relaxed"
                 | "L2::128B"
                 | "L2::256B"
+                | "L2::cache_hint"
                 | "v2"
                 | "v4"
         )
@@ -43,6 +50,10 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
             let base = base(&[space])?;
             operands.unary(move |address: u64| address.wrapping_add(base))
         }
+        ["mapa", "shared::cluster", "u32"] => {
+            operands.binary(|address: u32, rank: u32| rank << RANK_SHIFT | address)
+        }
+        ["ld", "shared::cluster", "f32"] => load_from_cluster(operands),
         [name @ ("ld" | "st"), ref space @ .., kind] => {
             let is_load = name == "ld";
             let address = Address::of(operands, is_load.into(), space)?;
@@ -142,6 +153,37 @@ fn transfer<T: Value, const N: usize>(
     })
 }
 
+/// Loads four floats in each lane, from the block that the first names.
+fn load_from_cluster(operands: &mut Operands<'_, '_>) -> Result<Action> {
+    let registers = operands.list(0)?;
+    let address = Address::of(operands, 1, &[])?;
+    if registers.len() != 4 {
+        return unknown();
+    }
+    compute(move |warp, block| {
+        let addresses = address.get(warp);
+        let (own, rank) = (
+            block.rank,
+            addresses[warp.active.trailing_zeros() as usize] >> RANK_SHIFT,
+        );
+        if rank as usize >= block.cluster.len() {
+            return Err(format!("the cluster has no block {rank}"));
+        }
+        block.enter(rank as usize);
+        let vectors = block.load::<16>(
+            warp,
+            &addresses.map(|at| SHARED + (at ^ rank << RANK_SHIFT)),
+        )?;
+        block.enter(own);
+        for (index, register) in registers.iter().enumerate() {
+            warp.set(*register, |lane| {
+                u32::from_le_bytes(vectors[lane].as_chunks().0[index])
+            });
+        }
+        Ok(())
+    })
+}
+
 /// `red` is `atom` without a result.
 fn atomic<T: Value>(
     operands: &mut Operands<'_, '_>,
@@ -214,14 +256,8 @@ fn finish_copies(newest: Option<usize>) -> Result<Action> {
             has(warp.active, copy.lane)
                 && newest.is_none_or(|newest| copy.group + newest < warp.groups[copy.lane])
         };
-        for Copying {
-            offset,
-            bytes,
-            size,
-            ..
-        } in warp.copies.extract_if(.., is_due)
-        {
-            block.shared[offset..][..size].copy_from_slice(&bytes[..size]);
+        for copy in warp.copies.extract_if(.., is_due) {
+            copy.finish(&mut block.own.shared);
         }
         Ok(())
     })

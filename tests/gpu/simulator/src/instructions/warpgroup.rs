@@ -48,14 +48,17 @@ fn multiply(operands: &mut Operands<'_, '_>, factor: Factor) -> Result<Action> {
             [a] => {
                 let a = descriptor(a)?;
                 let first_row = warp.index % 4 * 16;
-                a.check(&block.shared, 64, false)?;
-                from_fn(|i| a.core_matrix(&block.shared, first_row + i % 2 * 8, i / 2 * 8, false))
+                a.check(&block.own.shared, 64, false)?;
+                from_fn(|i| {
+                    a.core_matrix(&block.own.shared, first_row + i % 2 * 8, i / 2 * 8, false)
+                })
             }
             _ => from_fn(|index| warp.get(a[index])),
         };
-        b.check(&block.shared, 2 * sums.len(), transposes_b)?;
+        b.check(&block.own.shared, 2 * sums.len(), transposes_b)?;
         for (tile, registers) in sums.chunks(4).enumerate() {
-            let b = from_fn(|half| b.core_matrix(&block.shared, 8 * tile, 8 * half, transposes_b));
+            let b =
+                from_fn(|half| b.core_matrix(&block.own.shared, 8 * tile, 8 * half, transposes_b));
             let old = from_fn(|index| {
                 if accumulates {
                     warp.get(registers[index])

@@ -81,11 +81,12 @@ impl GpuMatrix {
     }
 
     /// A lane must hold both channels of its pairs. The epilogue puts other outputs into a column than a plain one does,
-    /// so all columns must have the same K splits.
+    /// so all columns must have the same K splits, and lie in one buffer.
     fn can_fuse_rope(&self, shape: GqaShape, metadata: &GpuAttentionMetadata) -> bool {
         let layout = self.layout();
         self.can_use_tensor_cores()
             && self.permutation.is_none()
+            && self.codes.len() == 1
             && COLUMN_OUTPUTS.is_multiple_of(shape.head_dim)
             && shape.head_dim >= 4
             && 2 * metadata.rope_pairs == shape.head_dim

@@ -13,6 +13,9 @@ typedef unsigned long long u64;
 #ifndef RESIDENT_BLOCKS
 #define RESIDENT_BLOCKS 1
 #endif
+#ifndef PRODUCERS
+#define PRODUCERS 0u
+#endif
 #define KERNEL extern "C" __global__ void __launch_bounds__(THREADS, RESIDENT_BLOCKS) NAME
 #if IS_F16
 #define OPERAND "f16"
@@ -21,9 +24,19 @@ typedef unsigned long long u64;
 #endif
 
 constexpr u32 NONE = ~0u, FULL_WARP = ~0u;
+// The threads that compute. The PRODUCERS follow them; see `pipeline.cu`.
+constexpr u32 CONSUMERS = THREADS - PRODUCERS;
 constexpr float LOG2_E = 1.442695041f;
 
 extern __shared__ __align__(1024) u8 shared_memory[];
+
+// Waits until COUNT threads have named the same barrier. `__syncthreads` has the barrier 0.
+template <u32 COUNT> INLINE void sync_threads(u32 barrier) { asm volatile("bar.sync %0, %1;" :: "r"(barrier), "n"(COUNT) : "memory"); }
+
+INLINE void sync_consumers() {
+    if constexpr (PRODUCERS) sync_threads<CONSUMERS>(1);
+    else __syncthreads();
+}
 
 // Programmatic dependent launch
 
@@ -132,49 +145,29 @@ template <u32 ROWS> INLINE u32 units_further(u32 offset, u32 units) {
     return (offset ^ 16 * (units % 8)) + units / 8 * 128 * ROWS;
 }
 
-// Starts to copy `bytes` to a unit of shared memory. The rest of it becomes zero.
-INLINE void copy_unit(u32 to, const void* from, u32 bytes) {
-    asm volatile("cp.async.cg.shared.global.L2::128B [%0], [%1], 16, %2;" :: "r"(to), "l"(from), "r"(bytes) : "memory");
-}
-
-template <u32 BYTES> INLINE void copy_small(u32 to, const void* from) {
-    asm volatile("cp.async.ca.shared.global [%0], [%1], %2;" :: "r"(to), "l"(from), "n"(BYTES) : "memory");
-}
-
-INLINE void commit_copies() { asm volatile("cp.async.commit_group;" ::: "memory"); }
-
-// Waits for the whole block's copies, except for the NEWEST groups.
-template <u32 NEWEST> INLINE void wait_for_copies() {
-    asm volatile("cp.async.wait_group %0;" :: "n"(NEWEST) : "memory");
-#if WGMMA
-    asm volatile("fence.proxy.async.shared::cta;" ::: "memory");
-#endif
-    __syncthreads();
-}
-
 INLINE void prefetch_to_l2(const void* address) { asm volatile("prefetch.global.L2 [%0];" :: "l"(address)); }
 
 // Counts `parts` of a result as stored, and returns whether that completes all `total`. Only that block goes on, and it
-// sees the others' stores. So no block ever waits for another. The counter returns to zero, and the first word of shared
-// memory is overwritten.
-INLINE bool is_last_block(u32* counter, u32 parts, u32 total) {
-    __syncthreads();
+// sees the others' stores. So no block ever waits for another. The counter returns to zero. `flag` is a free word of shared
+// memory.
+INLINE bool is_last_block(u32* counter, u32 parts, u32 total, u32* flag) {
+    sync_consumers();
     if (threadIdx.x == 0) {
         __threadfence();
         const bool is_last = atomicAdd(counter, parts) + parts == total;
         __threadfence();
         if (is_last) *counter = 0;
-        *(u32*)shared_memory = is_last;
+        *flag = is_last;
     }
-    __syncthreads();
-    const bool is_last = *(u32*)shared_memory;
-    __syncthreads();
+    sync_consumers();
+    const bool is_last = *flag;
+    sync_consumers();
     return is_last;
 }
 
 // Hides a number from the compiler. It can then neither work it out again in each pass of a loop, nor turn an array with
 // that index into registers.
 INLINE u32 opaque(u32 number) {
-    asm volatile("" : "+r"(number));
+    asm("" : "+r"(number));
     return number;
 }

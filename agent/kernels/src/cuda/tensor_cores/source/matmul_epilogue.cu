@@ -15,6 +15,8 @@ struct Arguments {
     u32 mapping, first_matrix;
     // Columns from `unsplit_columns` on have `splits`. Those before `whole_columns` have only one block.
     u32 columns, splits, unsplit_columns, whole_columns;
+    // With clusters, all columns are split, and the blocks of each form one.
+    u32 tiles, has_clusters;
     u32 epilogue, output_type;
     float swiglu_limit;
     u32 heads, kv_heads, head_dim, kv_block_size;
@@ -42,6 +44,11 @@ struct StagedRow {
     float sums[COLUMN];
     u32 row, kv_slot, padding[2];
 };
+
+// The epilogue takes EPILOGUE_ROWS at a time, which go round-robin to the warps.
+constexpr u32 WARPS = CONSUMERS / 32, WARP_ROWS = EPILOGUE_ROWS / WARPS;
+INLINE StagedRow* staged_rows() { return (StagedRow*)(shared_memory + EPILOGUE_AT); }
+INLINE StagedRow& warp_row(u32 index) { return staged_rows()[index * WARPS + threadIdx.x / 32]; }
 
 // Two neighbouring outputs of a lane.
 struct OutputPair {
@@ -73,9 +80,10 @@ struct OutputPair {
 };
 
 struct Epilogue {
-    static constexpr u32 WARP_ROWS = TILE / (THREADS / 32);
-    static constexpr u32 BATCH = WARP_ROWS % 8 == 0 ? 8 : WARP_ROWS % 4 == 0 ? 4 : WARP_ROWS;
+    static constexpr u32 BATCH = WARP_ROWS >= 8 && !CLUSTER ? 8 : WARP_ROWS >= 4 ? 4 : WARP_ROWS;
     const Arguments& args;
+    // The part of its WARP_ROWS that a warp writes.
+    u32 first = 0, end = WARP_ROWS;
     // A lane has two outputs, and their partners in SwiGLU or RoPE.
     const OutputPair low, high;
 
@@ -89,14 +97,15 @@ struct Epilogue {
 
     // Visits this warp's rows in batches, so that it waits for what they `load` only once for each.
     template <typename Load, typename Finish> INLINE void each_row(Load load, Finish finish) const {
-        const StagedRow* staged = (const StagedRow*)shared_memory + threadIdx.x / 32;
 #pragma unroll 1
-        for (u32 done = 0; done < WARP_ROWS; done += BATCH, staged += BATCH * THREADS / 32) {
+        for (u32 done = first; done < end; done += BATCH) {
+            u32 rows[BATCH];
             float4 loaded[BATCH];
-            EACH(r, BATCH) loaded[r] = load(min(staged[r * THREADS / 32].row, args.rows - 1));
-            EACH(r, BATCH) {
-                const StagedRow& one = staged[r * THREADS / 32];
-                if (one.row < args.rows) finish(one, low.sums(one), high.sums(one), loaded[r]);
+            EACH(r, BATCH) rows[r] = done + r < end ? warp_row(done + r).row : NONE;
+            EACH(r, BATCH) loaded[r] = load(min(rows[r], args.rows - 1));
+            EACH(r, BATCH) if (rows[r] < args.rows) {
+                const StagedRow& staged = warp_row(done + r);
+                finish(staged, low.sums(staged), high.sums(staged), loaded[r]);
             }
         }
     }

@@ -29,8 +29,9 @@ template <u32 N_TILES> INLINE void pin(float (&sums)[N_TILES][4]) {
 #define NAMES_128 NAMES_96 ", %48, %49, %50, %51, %52, %53, %54, %55, %56, %57, %58, %59, %60, %61, %62, %63"
 #define NAMES_160 NAMES_128 ", %64, %65, %66, %67, %68, %69, %70, %71, %72, %73, %74, %75, %76, %77, %78, %79"
 #define NAMES_192 NAMES_160 ", %80, %81, %82, %83, %84, %85, %86, %87, %88, %89, %90, %91, %92, %93, %94, %95"
-#define NAMES_256 NAMES_192 ", %96, %97, %98, %99, %100, %101, %102, %103, %104, %105, %106, %107, %108, %109, %110, %111" \
-    ", %112, %113, %114, %115, %116, %117, %118, %119, %120, %121, %122, %123, %124, %125, %126, %127"
+#define NAMES_224 NAMES_192 ", %96, %97, %98, %99, %100, %101, %102, %103, %104, %105, %106, %107, %108, %109, %110, %111"
+#define NAMES_240 NAMES_224 ", %112, %113, %114, %115, %116, %117, %118, %119"
+#define NAMES_256 NAMES_240 ", %120, %121, %122, %123, %124, %125, %126, %127"
 #define TILE_OF_SUMS(n) "+f"(sums[n][0]), "+f"(sums[n][1]), "+f"(sums[n][2]), "+f"(sums[n][3])
 #define FOUR_TILES(n) TILE_OF_SUMS(n), TILE_OF_SUMS(n + 1), TILE_OF_SUMS(n + 2), TILE_OF_SUMS(n + 3)
 #define SUMS_8 TILE_OF_SUMS(0)
@@ -41,14 +42,17 @@ template <u32 N_TILES> INLINE void pin(float (&sums)[N_TILES][4]) {
 #define SUMS_128 SUMS_96, FOUR_TILES(12)
 #define SUMS_160 SUMS_128, FOUR_TILES(16)
 #define SUMS_192 SUMS_160, FOUR_TILES(20)
-#define SUMS_256 SUMS_192, FOUR_TILES(24), FOUR_TILES(28)
+#define SUMS_224 SUMS_192, FOUR_TILES(24)
+#define SUMS_240 SUMS_224, TILE_OF_SUMS(28), TILE_OF_SUMS(29)
+#define SUMS_256 SUMS_224, FOUR_TILES(28)
 
 // `a` is a descriptor, or a fragment. Unless it ACCUMULATES, the product replaces the sums. The numbers after N are those
 // of the operands that follow the sums.
 #define WGMMA_HEAD(N) "wgmma.mma_async.sync.aligned.m64n" #N "k16.f32." OPERAND "." OPERAND " {" NAMES_##N "}, "
 #define DEFINE_WGMMA(N, i0, i1, i2, i3, i4, i5, i6)                                                         \
-    INLINE void wgmma(float (&sums)[N / 8][4], u64 a, u64 b) {                                              \
-        asm volatile(WGMMA_HEAD(N) "%" #i0 ", %" #i1 ", 1, 1, 1, 0, 0;" : SUMS_##N : "l"(a), "l"(b));       \
+    template <bool ACCUMULATES> INLINE void wgmma(float (&sums)[N / 8][4], u64 a, u64 b) {                  \
+        asm volatile(WGMMA_HEAD(N) "%" #i0 ", %" #i1 ", %" #i2 ", 1, 1, 0, 0;"                              \
+                     : SUMS_##N : "l"(a), "l"(b), "n"((int)ACCUMULATES));                                   \
     }                                                                                                       \
     template <bool ACCUMULATES, bool TRANSPOSES_B = false>                                                  \
     INLINE void wgmma(float (&sums)[N / 8][4], const u32 (&a)[4], u64 b) {                                  \
@@ -64,5 +68,7 @@ DEFINE_WGMMA(96, 48, 49, 50, 51, 52, 53, 54)
 DEFINE_WGMMA(128, 64, 65, 66, 67, 68, 69, 70)
 DEFINE_WGMMA(160, 80, 81, 82, 83, 84, 85, 86)
 DEFINE_WGMMA(192, 96, 97, 98, 99, 100, 101, 102)
+DEFINE_WGMMA(224, 112, 113, 114, 115, 116, 117, 118)
+DEFINE_WGMMA(240, 120, 121, 122, 123, 124, 125, 126)
 DEFINE_WGMMA(256, 128, 129, 130, 131, 132, 133, 134)
 #endif
