@@ -20,6 +20,7 @@ from cluster import IZAR, ROOT, Cluster, until
 from services import Server, only_tls_1_2
 from test_batches import chat, codes, results, submit
 
+OWN_IDS = {"trust_token_ids": True}
 PASS = {"action": "NONE"}
 BLOCK = {"action": "BLOCKED", "blocked_reason": "it names\nZelda"}
 TOOL = {"type": "function", "function": {"name": "look", "description": "Asks Zelda."}}
@@ -174,7 +175,7 @@ class Contract(Guarded):
             self.blocked(api.conversations.create, items=hello)
             for prompt in ("Zelda", ["Zelda", "Zelda!"], list(b"Zelda")):
                 self.blocked(api.completions.create, model="echo", prompt=prompt)
-                self.blocked(api.embeddings.create, model="echo", input=prompt)
+                self.blocked(api.embeddings.create, model="echo", input=prompt, extra_body=OWN_IDS)
             for path, body in {
                 "/v1/rerank": {"query": "who", "documents": ["a", "Zelda"]},
                 "/v1/messages": {"messages": hello, "max_tokens": 1},
@@ -213,7 +214,7 @@ class Contract(Guarded):
             self.assertEqual(self.said("Ask Zelda"), self.plain("Ask 某人"))
         embed = self.api.embeddings.create
         self.assertEqual(embed(model="echo", input="Zelda").data, embed(model="echo", input="某人").data)
-        self.assertRaisesRegex(openai.BadRequestError, "as text", embed, model="echo", input=list(b"Zelda"))
+        self.assertRaisesRegex(openai.BadRequestError, "as text", embed, model="echo", input=list(b"Zelda"), extra_body=OWN_IDS)
 
         talk = self.api.conversations.create(items=[{"role": "user", "content": "Zelda"}])
         response = self.api.responses.create(model="echo", input="Zelda?", conversation=talk.id, max_output_tokens=8)
