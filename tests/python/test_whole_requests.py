@@ -77,12 +77,18 @@ class WholeRequests(Configured):
         self.chat("chat", "short", HISTORY, 400)
 
         self.izar(f"routes set forgetful {FAR}")
-        self.provider.script = hosted.says("Fine.")
-        for sent_messages in (1, 30):
+        self.provider.script = hosted.says("Fine.", {"prompt_tokens": 3000, "completion_tokens": 2})
+        for is_cut in (True, False):
             self.chat("chat", "forgetful", HISTORY * 10)
-            self.assertEqual(len(self.provider.requests[-1][1]["messages"]) < 30, sent_messages < 30)
+            self.assertEqual(len(self.provider.requests[-1][1]["messages"]) < 30, is_cut)
             self.izar("models set forgetful --truncate-inputs false")
         self.assertIn("is a route", self.fails("models set forgetful --exact-prompt true"))
+
+    def test_a_providers_cut_passes_only_if_the_client_is_told_of_a_truncation(self) -> None:
+        question = said("word " * 6000)
+        self.provider.script = hosted.says("No.", {"prompt_tokens": 2048, "completion_tokens": 2})
+        self.assertIn("has read only", self.chat("chat", "far", question, 400, truncation="auto").text)
+        self.assert_omitted(self.chat("chat", "far", HISTORY[:2] + question, truncation="auto"), "messages=truncated")
 
     def test_a_text_to_embed_is_cut_only_if_somebody_asks(self) -> None:
         for path, field in (("/api/embed", "input"), ("/api/embeddings", "prompt")):

@@ -59,6 +59,11 @@ impl OmittedRequestFields {
         }
     }
 
+    /// Whether an omission of this kind is named.
+    pub fn contains_kind(&self, kind: &str) -> bool {
+        self.listed.iter().any(|omission| omission.kind == kind)
+    }
+
     /// Each omission as `field=kind`, and `more=N` if not all are named.
     pub fn entries(&self) -> Vec<String> {
         let listed = self

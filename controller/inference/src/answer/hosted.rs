@@ -234,7 +234,9 @@ impl HostedAnswerRelay<'_> {
             },
             update => update.map_err(|error| self.report_provider_error(error))?,
         };
-        if update.finish_reason.is_some() {
+        // If Izar has shortened the conversation on request, the client knows that the model has read only a part.
+        let is_shortened = || self.request.delivery.omissions.contains_kind("truncated");
+        if update.finish_reason.is_some() && !is_shortened() {
             self.check_prompt_was_read()?;
         }
         self.hosted_request
