@@ -21,7 +21,8 @@ class Api(Cluster):
 
     def test_the_programs_of_the_guide_run(self):
         # The programs set no max_tokens, and the echo model writes until its context is full.
-        self.change("models deploy echo --name short --max-context 128")
+        self.change("models deploy echo --name short")
+        self.change("models set short --max-answer-tokens 16")
         until(lambda: self.client(self.pair()).chat.complete(**{**HELLO, "model": "short"}))
         self.change("models alias deepseek-chat-7b short")
         self.change("models alias deepseek-code-13b short")
