@@ -18,6 +18,19 @@ pub struct TensorMap {
     pub box_rows: u64,
 }
 
+impl TensorMap {
+    fn decode(bytes: &[u8]) -> Self {
+        let word = |index: usize| u64::from_ne_bytes(bytes.as_chunks().0[index]);
+        Self {
+            address: word(0),
+            sizes: [1, 2, 3].map(word),
+            strides: [4, 5].map(word),
+            box_bytes: word(6),
+            box_rows: word(7),
+        }
+    }
+}
+
 pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
     match words[3..] {
         ["prefetch", "tensor", "3d", "L2", "global"] => compute(|_, _| Ok(())),
@@ -59,8 +72,7 @@ fn copy_box(operands: &mut Operands<'_, '_>) -> Result<Action> {
                 .filter(|_| start.is_multiple_of(64))
                 .ok_or("a tensor map is no aligned parameter")?,
         );
-        // SAFETY: these are as many bytes as it has, and any of them make a number.
-        let map = unsafe { encoded.as_ptr().cast::<TensorMap>().read_unaligned() };
+        let map = TensorMap::decode(&encoded);
         let [byte, plane, first_row] =
             [0, 1, 2].map(|axis| u64::from(warp.get::<u32>(coordinates[axis])[lane]));
         let (to, bytes) = (to.get(warp)[lane], map.box_rows * map.box_bytes);
