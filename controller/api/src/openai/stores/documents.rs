@@ -404,12 +404,6 @@ async fn document_object(
 ) -> Result<Value, Error> {
     let knowledge_service = &deps.knowledge_service;
     let metadata = versions::current_metadata(knowledge_service, document).await?;
-    let replaced = versions::replaced_files(knowledge_service, document);
-    let replaces = Vec::from_iter(
-        replaced
-            .iter()
-            .map(|file| format!("{FILE_ID_PREFIX}{file}")),
-    );
     let needs_reindex = reindex::needs_reindex(knowledge_service, base, document).await?;
     let originals = documents_of(knowledge_service, &base.item, file_of(document));
     let is_withdrawn = withdrawals::is_withdrawn(knowledge_service, &originals);
@@ -422,6 +416,13 @@ async fn document_object(
         }
     };
     let result = reindex::current_result(&deps.knowledge_service, document);
+    // Read after the result, so that a completed document never lacks its earlier versions.
+    let replaced = versions::replaced_files(knowledge_service, document);
+    let replaces = Vec::from_iter(
+        replaced
+            .iter()
+            .map(|file| format!("{FILE_ID_PREFIX}{file}")),
+    );
     let error = last_error(deps, result.as_ref()).await?;
     let file = deps
         .items
