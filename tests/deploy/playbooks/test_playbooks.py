@@ -278,17 +278,18 @@ class Playbooks(unittest.TestCase):
         self.assertIn("limits could not be tested", said)
 
     def test_a_host_that_cannot_confine_the_parser_needs_consent(self):
+        hosts = {"c1": {"controller_member": 1}}
         look = {"ansible.builtin.include_role": {"name": "controller", "tasks_from": "sandbox"}}
-        status, said = self.role(inventory({"c1": {}}, {}), "c1", look, words=["--check"])
+        status, said = self.role(inventory(hosts, {}), "c1", look, words=["--check"])
         self.assertEqual(status, 0, said)
 
         self.izar("echo seccomp", name="old-kernel")
         look["vars"] = {"cluster_python": f"{self.folder}/old-kernel"}
-        status, said = self.role(inventory({"c1": {}}, {}), "c1", look)
+        status, said = self.role(inventory(hosts, {}), "c1", look)
         self.assertNotEqual(status, 0, said)
         self.assertIn("c1: its controller would refuse uploads, because the kernel lacks seccomp", said)
         consent = {"reader": {"allow_unconfined": True}}
-        status, said = self.role(inventory({"c1": {}}, {}, controller_settings=consent), "c1", look)
+        status, said = self.role(inventory(hosts, {}, controller_settings=consent), "c1", look)
         self.assertEqual(status, 0, said)
 
     def test_a_slow_login_is_not_taken_for_a_wrong_clock(self):
