@@ -159,6 +159,11 @@ class Probes(Case):
         names = {re.search(r"\.entry (\w+)_", module)[1] for module in modules}
         self.assertEqual(names, {"matmul", "flash_attend"})
 
+    def test_a_sound_h200_passes_with_producers_and_clusters(self):
+        compiled = "".join(self.check_sound_card("H200:90:81920", IZAR_KERNELS=str(ROOT / "tests/gpu/producer")))
+        for instruction in ("cp.async.bulk.tensor", "cp.async.mbarrier", "ld.shared::cluster"):
+            self.assertIn(instruction, compiled)
+
     def test_each_kernel_of_a_model_is_covered_by_a_check(self):
         for family in ("qwen3", "qwen3.5", "deepseek-v3.2", "deepseek-v4", "deepseek-v4.1"):
             options = (*small(family), "--split", "2" if family == "qwen3" else "1")

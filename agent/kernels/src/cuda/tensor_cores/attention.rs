@@ -26,7 +26,7 @@ use crate::cuda::attention::{AttentionShape, PriorKeysAttentionResult};
 use crate::cuda::check::KernelCheckKey;
 use crate::cuda::gpu::GpuBuffer;
 use crate::cuda::kv_cache::{BlockTable, GpuKvCache};
-use crate::{BLOCK_TOKENS, GqaShape, gpu_counters};
+use crate::{BLOCK_TOKENS, gpu_counters};
 
 /// A step with more rows has a prompt.
 const MAX_DECODE_ROWS: usize = 256;
@@ -90,7 +90,7 @@ impl GpuKvCache {
     }
 
     /// Checks the tiles of long prompts, as their first use would.
-    pub(crate) fn check_prefill(&self, shape: GqaShape) {
+    pub(crate) fn check_prefill(&self, shape: impl Into<AttentionShape>) {
         self.can_use_flash_in(AttentionPhase::Prefill, shape.into(), BLOCK_TOKENS);
     }
 

@@ -118,7 +118,7 @@ pub struct AttentionTile {
     pub stages: usize,
     /// The thread blocks that an SM needs to be busy.
     pub blocks_per_sm: usize,
-    /// Applies to heads of 64 and 128.
+    /// Applies to heads of 64, 128 and 256, and to latent attention. The last two need four `teams`.
     #[serde(default)]
     pub wgmma: bool,
     /// Whether four more warps do all copies.

@@ -128,6 +128,9 @@ fn run_attention(ops: &DeviceOps, format: KvCacheFormat) {
             value_dim,
             scale: 1.0,
         };
+        if key_dim > value_dim {
+            kv_cache.check_prefill(shape);
+        }
         let queries = seeded_tensor(ops, [1, 16, key_dim], 2);
         ops.wait_for(
             kv_cache

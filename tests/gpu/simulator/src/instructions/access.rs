@@ -18,9 +18,6 @@ pub struct Address {
 const RANK_SHIFT: u32 = 24;
 
 pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action> {
-    if words.contains(&"L2::cache_hint") {
-        operands.texts = &operands.texts[..operands.texts.len() - 1];
-    }
     let is_hint = |word: &&str| {
         matches!(
             *word,
@@ -31,7 +28,6 @@ pub fn compile(words: &[&str], operands: &mut Operands<'_, '_>) -> Result<Action
                 | "relaxed"
                 | "L2::128B"
                 | "L2::256B"
-                | "L2::cache_hint"
                 | "v2"
                 | "v4"
         )

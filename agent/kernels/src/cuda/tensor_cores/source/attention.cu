@@ -20,9 +20,6 @@ static_assert(!SHARES_QUERIES || TEAMS == 4, "a warpgroup has a warp of each tea
 constexpr float SLACK = 8;
 constexpr u32 ONES = IS_F16 ? 0x3c003c00 : 0x3f803f80;
 
-#define KV_EVICTS_FIRST 1
-#define LATE_TRIGGER 0
-#define OVERLAPS 1
 typedef float Scores[STAGE_KEYS / 8][4];
 
 // Keeps a number in its register. Otherwise ptxas computes it anew in each stage.
@@ -37,12 +34,11 @@ struct KvLoader {
     const Task task;
     const u32* list;
     const u8* cache;
-    const u64 policy;
     // The next stage, and the items of the block list that this thread needs for it.
     u32 split, key, items[KEY_BLOCKS] = {};
 
     INLINE KvLoader(const Task& task, const u32* list, const uint4* head)
-        : task(task), list(list + own_key() / BLOCK_SIZE), policy(cache_policy(KV_EVICTS_FIRST && task.rows == 1 && HEAD_TILES == 1 && BLOCK_SIZE > 1)), split(task.first), key(split * CHUNK) {
+        : task(task), list(list + own_key() / BLOCK_SIZE), split(task.first), key(split * CHUNK) {
         cache = (const u8*)(head + own_key() % BLOCK_SIZE * KV_HEADS * (HEAD_STRIDE / 8) + loader() % KEY_THREADS);
         look_up();
     }
@@ -58,12 +54,11 @@ struct KvLoader {
             const uint4* from = (const uint4*)(cache + (size_t)items[block] * (2 * BLOCK_SIZE * KV_HEADS * HEAD_STRIDE));
             EACH(i, (UNITS + KEY_THREADS - 1) / KEY_THREADS) {
                 const u32 unit = i * KEY_THREADS + loader() % KEY_THREADS, bytes = unit < HEAD_STRIDE / 8 && exists(block) ? 16 : 0;
-                if (unit < UNITS) copy_unit(to + 2048 * block + 16 * STAGE_KEYS * KEY_THREADS * i, from + i * KEY_THREADS, bytes, policy);
+                if (unit < UNITS) copy_unit(to + 2048 * block + 16 * STAGE_KEYS * KEY_THREADS * i, from + i * KEY_THREADS, bytes);
             }
         }
         key = next_stage(key);
         if (key >= task.keys) key = ++split < task.end ? split * CHUNK : task.keys;
-        if (LATE_TRIGGER && key >= task.keys) launch_dependents();
         look_up();
     }
 };
@@ -113,7 +108,7 @@ struct Stages {
 #endif
 
 // The values of one stage are still being multiplied while its warps go on to the next.
-constexpr bool IS_STILL_READING = WGMMA && PRODUCERS && OVERLAPS;
+constexpr bool IS_STILL_READING = WGMMA && PRODUCERS;
 
 // Where a lane points `ldmatrix` in a block of keys, for every STRIDE-th step from `unit` on. The swizzle repeats after four.
 template <u32 STRIDE> struct FragmentOffsets {
@@ -242,7 +237,7 @@ INLINE u32 head_at(const Task& task, u32 place) {
 
 ATTENTION_KERNEL {
     const Attention args = ATTENTION_ARGUMENTS;
-    if (!LATE_TRIGGER) launch_dependents();
+    launch_dependents();
     // The plan and the block table are older than any kernel that may still run. The first task always has rows.
     const Task task = args.tasks[blockIdx.x / TASK_BLOCKS];
     if (task.rows == 0) return;

@@ -159,13 +159,11 @@ INLINE bool reduce_splits(Accumulators& sums, float4* partials, u32* counter, u3
 }
 
 #if CLUSTER
-#define RELAXED 0
 // Each block of the cluster has staged one split. It adds all of them for a part of the rows, to which it limits the epilogue.
 INLINE void reduce_in_cluster(Epilogue& epilogue, u32 own_split, u32 splits) {
     constexpr u32 MAX_SPLITS = 8, BATCH = WARP_ROWS >= 8 ? 2 : 1;
     epilogue.first = WARP_ROWS * own_split / splits, epilogue.end = WARP_ROWS * (own_split + 1) / splits;
-    if (RELAXED) sync_consumers(), meet_cluster();
-    else sync_cluster();
+    sync_cluster();
 #pragma unroll 1
     for (u32 done = epilogue.first; done < epilogue.end; done += BATCH) {
         auto own = [&](u32 r) { return (float4*)warp_row(min(done + r, epilogue.end - 1)).sums + threadIdx.x % 32; };
@@ -236,7 +234,7 @@ KERNEL(const u8* x,              // [rows / repeats, x_stride]
        , const __grid_constant__ TensorMaps maps
 #endif
 ) {
-    if (!TRIGGER_STAGES) launch_dependents();
+    launch_dependents();
     const Operands operands = {x, span_sums, first_weights, second_weights, scales, table};
 #if PRODUCERS
     Ring::set_up(1 + PRODUCERS * has_small_copies(args));

@@ -20,9 +20,6 @@ constexpr bool IS_STILL_READING = WGMMA && !IS_SCALED;
 
 // So many tiles go through all columns together, so that their inputs stay in the L2 cache.
 constexpr u32 GROUP_TILES = 16;
-#define TRIGGER_STAGES 0
-#define EVICTS_FIRST 1
-#define ROLLS 0
 
 // One tile of rows with one column of outputs, or with one split of it. The whole columns come first.
 struct Work {
@@ -75,9 +72,6 @@ INLINE u32 bytes_within(u32 row_bytes, u32 offset) { return min(max((int)(row_by
 INLINE u32 stored_row(u32 matrix, u32 column, u32 place, const Arguments& args) {
     return matrix * args.stored_rows + min(output_at(column, place, args), args.outputs - 1);
 }
-
-// Small tiles seldom share their weights with another.
-INLINE u64 weights_policy(const Arguments& args) { return cache_policy(EVICTS_FIRST && (TILE <= 64 || args.tiles == args.matrices)); }
 
 // Copies the scales of a column.
 struct ScaleLoader {
@@ -141,10 +135,9 @@ struct WeightLoader {
     static constexpr u32 ROWS = COLUMN * LINE / THREADS;
     const u8* rows[ROWS];
     u32 to;
-    u64 policy;
 
     INLINE WeightLoader(const Operands& operands, const Work& work, const Arguments& args)
-        : to(opaque(swizzled<COLUMN, LINE>(threadIdx.x / LINE, threadIdx.x % LINE))), policy(weights_policy(args)) {
+        : to(opaque(swizzled<COLUMN, LINE>(threadIdx.x / LINE, threadIdx.x % LINE))) {
         EACH(i, ROWS) {
             const u32 row = stored_row(work.matrix, work.column, (i * THREADS + threadIdx.x) / LINE, args);
             const bool is_second = row >= args.skipped_rows;
@@ -157,7 +150,7 @@ struct WeightLoader {
     INLINE void load(u32 stage, u32 buffer, const Arguments& args) const {
         EACH(panel, WEIGHT_UNITS / LINE) {
             const u32 start = 16 * (stage * WEIGHT_UNITS + panel * LINE), bytes = bytes_within(args.weights_stride, start + offset());
-            EACH(i, ROWS) copy_unit(buffer + to + 16 * (panel * COLUMN * LINE + i * THREADS), rows[i] + start, bytes, policy);
+            EACH(i, ROWS) copy_unit(buffer + to + 16 * (panel * COLUMN * LINE + i * THREADS), rows[i] + start, bytes);
         }
     }
 
@@ -198,7 +191,6 @@ struct Stages {
     // Returns the offset of the next stage's buffer.
     INLINE u32 acquire() const { return wait_for_copies<AHEAD - 1>(), read; }
     INLINE void refill(u32 stage) const {
-        if (TRIGGER_STAGES && stage + AHEAD + TRIGGER_STAGES >= end) launch_dependents();
         if (stage + AHEAD < end) load_weights(stage + AHEAD, base + filled), load_inputs(stage + AHEAD, base + filled);
         commit_copies();
     }
@@ -258,16 +250,14 @@ template <bool GATHERS> INLINE void produce_as(const Operands& operands, const T
     constexpr u32 PREFETCH_STAGES = 8 * PREFETCH_LINES / WEIGHT_UNITS;
     const u32 base = __cvta_generic_to_shared(shared_memory);
     const bool uses_tma = loader() == 0;
-    const u64 policy = weights_policy(args);
+    // Small tiles seldom share their weights with another.
+    const u64 policy = cache_policy(TILE <= 64 || args.tiles == args.matrices);
     if (uses_tma) maps.x.prefetch();
     Ring ring;
     bool has_waited = false;
     each_work(operands.table, args, [&](const Work& work) {
         const ScaleLoader scales(operands, work, args);
         const WeightBoxes weights(maps, work, args);
-        auto prefetch = [&](u32 stage) {
-            if (uses_tma && stage < work.end_stage) weights.prefetch(stage);
-        };
         auto load_weights = [&](u32 stage, const Ring& ring) {
             const u32 buffer = base + ring.slot * STAGE_BYTES;
             if (uses_tma) ring.arrive_with_boxes(GATHERS ? INPUTS_AT : SPAN_SUMS_AT), weights.load(stage, buffer, ring, policy);
@@ -280,7 +270,7 @@ template <bool GATHERS> INLINE void produce_as(const Operands& operands, const T
 #pragma unroll 1
             for (Ring early; !early.parity && early_end < work.end_stage; early.advance()) load_weights(early_end++, early);
 #pragma unroll 1
-            for (u32 ahead = 0; ahead < PREFETCH_STAGES; ++ahead) prefetch(early_end + ahead);
+            for (u32 stage = early_end; uses_tma && stage < min(early_end + PREFETCH_STAGES, work.end_stage); ++stage) weights.prefetch(stage);
             wait_for_earlier_kernels();
             has_waited = true;
         }
@@ -288,12 +278,7 @@ template <bool GATHERS> INLINE void produce_as(const Operands& operands, const T
         const u32 first_row = work.tile / args.matrices * TILE;
 #pragma unroll 1
         for (u32 stage = work.first_stage; stage < work.end_stage; ++stage, ring.advance()) {
-            if (TRIGGER_STAGES && stage + TRIGGER_STAGES + ROLLS * PREFETCH_STAGES >= work.end_stage) launch_dependents();
-            if (stage >= early_end) {
-                ring.wait_until_empty();
-                load_weights(stage, ring);
-                if (ROLLS && PREFETCH_STAGES) prefetch(stage + PREFETCH_STAGES);
-            }
+            if (stage >= early_end) ring.wait_until_empty(), load_weights(stage, ring);
             const u32 buffer = base + ring.slot * STAGE_BYTES;
             if (GATHERS) inputs.load_rows(stage, buffer, args);
             else if (uses_tma) EACH(panel, INPUT_UNITS / 8) {

@@ -8,22 +8,9 @@
 constexpr u32 LOADERS = PRODUCERS ? PRODUCERS : THREADS;
 INLINE u32 loader() { return threadIdx.x % LOADERS; }
 
-// What is read only once should leave the L2 cache first, or it would push out the activations and the kernels' code.
-INLINE u64 cache_policy(bool is_read_once) {
-    u64 first, normal;
-    asm("createpolicy.fractional.L2::evict_first.b64 %0;" : "=l"(first));
-    asm("createpolicy.fractional.L2::evict_normal.b64 %0;" : "=l"(normal));
-    return is_read_once ? first : normal;
-}
-
 // Starts to copy `bytes` to a unit of shared memory. The rest of it becomes zero.
 INLINE void copy_unit(u32 to, const void* from, u32 bytes) {
     asm volatile("cp.async.cg.shared.global.L2::128B [%0], [%1], 16, %2;" :: "r"(to), "l"(from), "r"(bytes) : "memory");
-}
-
-INLINE void copy_unit(u32 to, const void* from, u32 bytes, u64 policy) {
-    asm volatile("cp.async.cg.shared.global.L2::cache_hint.L2::128B [%0], [%1], 16, %2, %3;"
-                 :: "r"(to), "l"(from), "r"(bytes), "l"(policy) : "memory");
 }
 
 template <u32 BYTES> INLINE void copy_small(u32 to, const void* from) {
@@ -107,6 +94,14 @@ struct Ring {
 };
 
 // The TMA
+
+// What is read only once should leave the L2 cache first, or it would push out the activations and the kernels' code.
+INLINE u64 cache_policy(bool is_read_once) {
+    u64 first, normal;
+    asm("createpolicy.fractional.L2::evict_first.b64 %0;" : "=l"(first));
+    asm("createpolicy.fractional.L2::evict_normal.b64 %0;" : "=l"(normal));
+    return is_read_once ? first : normal;
+}
 
 // See `TensorMap` in `tensor_cores.rs`. One thread copies a whole box, from a byte of a row of a matrix on.
 struct __align__(64) TensorMap {
