@@ -146,7 +146,7 @@ class Routes(Asking, Cluster):
             "models unalias half": "half is a route, not an alias",
             "models alias new half": "half is a route, not a deployment",
             "models scale half 2": "half is a route, not a deployment",
-            "models set half --idle-after 0": "half is a route, not a deployment",
+            "models set half --idle-after 0": "half is a route, which has only the option truncate_inputs",
             "models logs half": "half is a route, not a deployment",
             "models undeploy half": "half is a route, not a deployment",
             "models deploy half": "half is a route, not a model",
