@@ -32,6 +32,10 @@ struct MarkupReader<'a> {
 impl EscapeDecoder<'_> {
     /// If `first`, which ends at `end`, begins markup, returns what that stands for and where it ends.
     pub(super) fn decode_markup(&self, first: char, end: usize) -> Option<(char, usize)> {
+        // Looking further would double what a stream holds back of a long run of marks.
+        if self.is_too_deep.get() {
+            return None;
+        }
         let mut reader = MarkupReader { decoder: self, end };
         let c = match first {
             COLOUR_CODE => reader.read_terminal_code(),
