@@ -169,7 +169,9 @@ class Scripted(Isolated):
             with self.assertRaisesRegex(pydantic_ai.ModelHTTPError, "truncation"):
                 agent.run_sync("bolts=417", message_history=history)
             settings = {"extra_body": {"truncation": "auto"}}
-            self.assertEqual(agent.run_sync("bolts=417", message_history=history, model_settings=settings).output, FINAL)
+            self.assertEqual(
+                agent.run_sync("bolts=417", message_history=history, model_settings=settings).output, FINAL
+            )
 
     def test_a_hosted_model_calls_a_tool_with_a_number_that_it_never_sees(self):
         def copies(body):

@@ -65,7 +65,9 @@ class OpenWebUI(Cluster):
 
         long = [{"role": "user", "content": "tax law " * 9000}, {"role": "assistant", "content": "Noted."}]
         self.izar("models set smol --truncate-inputs false")
-        self.assertIn("--truncate-inputs", page.post("/api/chat/completions", json={"model": model, "messages": long[:1]}).text)
+        self.assertIn(
+            "--truncate-inputs", page.post("/api/chat/completions", json={"model": model, "messages": long[:1]}).text
+        )
         self.izar("models set smol --truncate-inputs true")
         self.assertIn("Paris", ask("What is the capital of France?", long))
 

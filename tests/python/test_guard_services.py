@@ -214,7 +214,9 @@ class Contract(Guarded):
             self.assertEqual(self.said("Ask Zelda"), self.plain("Ask 某人"))
         embed = self.api.embeddings.create
         self.assertEqual(embed(model="echo", input="Zelda").data, embed(model="echo", input="某人").data)
-        self.assertRaisesRegex(openai.BadRequestError, "as text", embed, model="echo", input=list(b"Zelda"), extra_body=OWN_IDS)
+        self.assertRaisesRegex(
+            openai.BadRequestError, "as text", embed, model="echo", input=list(b"Zelda"), extra_body=OWN_IDS
+        )
 
         talk = self.api.conversations.create(items=[{"role": "user", "content": "Zelda"}])
         response = self.api.responses.create(model="echo", input="Zelda?", conversation=talk.id, max_output_tokens=8)

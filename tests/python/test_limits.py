@@ -186,7 +186,9 @@ NAMED = {
     "JSON values in all tools": ("at most {}", lambda t, n: t.chat(tools=tool(examples=[0] * n))),
     "tokens of all inputs": (
         "at most {}",
-        lambda t, n: t.ask("embeddings", input=[[1] * min(500, n - at) for at in range(0, n, 500)], trust_token_ids=True),
+        lambda t, n: t.ask(
+            "embeddings", input=[[1] * min(500, n - at) for at in range(0, n, 500)], trust_token_ids=True
+        ),
     ),
     "age of a signature": (
         "than {s} s",

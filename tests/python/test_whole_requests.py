@@ -52,7 +52,9 @@ class WholeRequests(Configured):
     def test_a_conversation_is_cut_only_if_its_client_or_an_operator_asks(self) -> None:
         for dialect in PATHS:
             with self.subTest(dialect):
-                field, yes, no = ("truncate", True, False) if dialect == "ollama" else ("truncation", "auto", "disabled")
+                field, yes, no = (
+                    ("truncate", True, False) if dialect == "ollama" else ("truncation", "auto", "disabled")
+                )
                 refusal = self.chat(dialect, "short", HISTORY, 400).text
                 self.assertTrue(f"`{field}`" in refusal and "--truncate-inputs" in refusal, refusal)
                 self.assert_omitted(self.chat(dialect, "short", HISTORY, **{field: yes}), "=truncated")
