@@ -198,7 +198,7 @@ class Probes(Case):
 
     def test_a_fault_in_either_way_to_add_a_products_splits_causes_a_fall_back(self):
         faults = {
-            "the running sums of long prompts": ("if (split > work.first_split)", "if (split > 1)", r"output \d+ of row"),
+            "the running sums of long prompts": ("split > work.first_split", "split > 1", r"output \d+ of row"),
             "the last block of short batches": ("first = 0; first < splits", "first = 1; first < splits", "K splits"),
         }
         for fault, (right, wrong, reason) in faults.items():
