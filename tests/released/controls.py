@@ -73,8 +73,9 @@ class Controls:
         testbed.izar(f"routes weights chat stopped={self.weight}", node)
         testbed.izar(f"guards set trial names {'--fail-open' if fails_open else ''}", node)
         # The provider counts five tokens, so every controller must record that it has truncated this prompt.
-        # A controller of 0.5.0 still delivers the answer.
-        assert self.chat("public", "A long story. " * 1500, node).status_code in (200, 400)
+        # Only a controller of 0.5.0 delivers the answer.
+        is_old = testbed.run(testbed.programs[node] / "izar-controller", "--version").split()[-1] == "0.5.0"
+        assert self.chat("public", "A long story. " * 1500, node).status_code == (200 if is_old else 400), node
         testbed.izar("contexts remove default --user leaver --yes", node)
         testbed.wait_for_partner(node)
 

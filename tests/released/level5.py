@@ -113,5 +113,6 @@ def add_former_documents(recording: Recording) -> None:
 def note_a_truncated_prompt(recording: Recording) -> None:
     """The provider counts five tokens in every prompt."""
     body = chat("mixed", "A long story. " * 1500)
-    recording.testbed.request(recording.keys["support"], "POST /v1/chat/completions", body)
+    refusal = recording.testbed.request(recording.keys["support"], "POST /v1/chat/completions", body)
+    assert refusal.status_code == 400, refusal.text
     note_records(recording, "--event prompt_truncated")

@@ -92,6 +92,7 @@ class Testbed(contextlib.ExitStack):
         self.environment = {name: os.environ[name] for name in INHERITED_VARIABLES if name in os.environ}
         self.environment["SOFTHSM2_CONF"] = str(self.folder / "softhsm.conf")
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
+        self.programs: dict[str, Path] = {}
         self.addresses: dict[tuple[str, str], str] = {}
         self.callback(lambda: self.stop(*self.daemons, how=signal.SIGKILL))
         (self.folder / "softhsm.conf").write_text(f"directories.tokendir = {self.folder}/tokens\n")
@@ -136,6 +137,7 @@ class Testbed(contextlib.ExitStack):
 
     def start(self, *nodes: str, programs: Path = PROGRAMS) -> None:
         for node in nodes:
+            self.programs[node] = programs
             program = programs / ("izar-agent" if node.endswith("agent") else "izar-controller")
             line = [str(program), "--config", str(self.folder / f"{node}.toml"), "--stdin-lifeline"]
             with (self.folder / f"{node}.log").open("ab") as log:

@@ -22,8 +22,9 @@ use crate::permits::PermitTimeoutError;
 const MAX_MODELS_LISTED_IN_ERROR: usize = 50;
 
 /// How a prompt that is too long can be answered after all.
-pub const PROMPT_TRUNCATION_ADVICE: &str = "shorten it, or let Izar leave out a conversation's oldest messages: \
-    send `truncation`: \"auto\" (in Ollama's API, `truncate`: true), or ask an operator to set --truncate-inputs";
+pub const PROMPT_TRUNCATION_ADVICE: &str = "shorten it; Izar leaves out a conversation's oldest messages, though never \
+    its instructions or its last question, with `truncation`: \"auto\" (in Ollama's API, `truncate`: true), or if an \
+    operator sets --truncate-inputs";
 
 /// Why a request was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
