@@ -4,7 +4,7 @@ use clap::Subcommand;
 use izar_admin_types::clock::{MAX_COUNTED_CONVERSATIONS, RetentionClockStatus};
 use serde_json::json;
 
-use crate::erase::{self, ConfirmationArgs, Recoverable};
+use crate::consent::{ConsentArgs, Loss, Recoverable};
 use crate::{GlobalArgs, show};
 
 const CONFIRM_CLOCK_PATH: &str = "/v1/clock/confirm";
@@ -19,7 +19,7 @@ pub enum ClockCommand {
         #[arg(long)]
         keep_ages: bool,
         #[command(flatten)]
-        confirmation: ConfirmationArgs,
+        consent: ConsentArgs,
     },
 }
 
@@ -28,7 +28,7 @@ pub async fn run(command: Option<ClockCommand>, globals: &GlobalArgs) -> anyhow:
     let Some(ClockCommand::Confirm {
         time,
         keep_ages,
-        confirmation,
+        consent,
     }) = command
     else {
         let clock: RetentionClockStatus = admin.get("/v1/clock").await?;
@@ -36,10 +36,11 @@ pub async fn run(command: Option<ClockCommand>, globals: &GlobalArgs) -> anyhow:
     };
 
     let request = |dry_run| json!({"time": time, "keep_ages": keep_ages, "dry_run": dry_run});
-    if confirmation.is_needed(globals.json) {
+    if !consent.is_given() {
         let preview: RetentionClockStatus = admin.post(CONFIRM_CLOCK_PATH, &request(true)).await?;
         if preview.expiring_conversations > 0 || preview.expiring_audit_records > 0 {
-            erase::confirm(&describe_expiring(&preview), Recoverable::Nothing).await?;
+            let loss = Loss::erasure(&describe_expiring(&preview), Recoverable::Nothing);
+            consent.require(loss, globals.json).await?;
         }
     }
     let clock: RetentionClockStatus = admin.post(CONFIRM_CLOCK_PATH, &request(false)).await?;

@@ -4,7 +4,7 @@ use izar_admin_types::users::{UserErasureSummary, UserTurnPage};
 use izar_client::admin::percent_encode;
 use serde_json::json;
 
-use crate::erase::{ConfirmationArgs, Recoverable, confirm};
+use crate::consent::{ConsentArgs, Loss, Recoverable};
 use crate::{GlobalArgs, show};
 
 const USER_NOT_FOUND_WARNING: &str =
@@ -32,15 +32,16 @@ pub async fn erase(
     project: &str,
     user: &str,
     dry_run: bool,
-    confirmation: ConfirmationArgs,
+    consent: ConsentArgs,
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
     let admin = globals.admin();
     let path = format!("/v1/projects/{}/users/erase", percent_encode(project));
     let body = |dry_run: bool| json!({"user": user, "dry_run": dry_run});
-    if !dry_run && confirmation.is_needed(globals.json) {
+    if !dry_run && !consent.is_given() {
         let description = describe_erased_data(&admin.post(&path, &body(true)).await?);
-        confirm(&description, Recoverable::Nothing).await?;
+        let loss = Loss::erasure(&description, Recoverable::Nothing);
+        consent.require(loss, globals.json).await?;
     }
     let erased: UserErasureSummary = admin.post(&path, &body(dry_run)).await?;
     if erased.contexts == 0 {

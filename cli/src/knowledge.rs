@@ -22,9 +22,10 @@ use serde_json::{Value, json};
 
 use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::chat::ApiConnectionArgs;
+use crate::consent::ConsentArgs;
 use crate::printable;
 use crate::show;
-use crate::{duration, erase, names};
+use crate::{duration, names};
 use pairs::{AttributeFilterArgs, collect_attributes, parse_pair};
 use search::KnowledgeSearchOptions;
 
@@ -146,7 +147,7 @@ enum KnowledgeCommand {
         #[arg(long)]
         erase: bool,
         #[command(flatten)]
-        confirmation: erase::ConfirmationArgs,
+        confirmation: ConsentArgs,
     },
     /// Print the text that a knowledge base would store of a document; needs no cluster
     Read {
@@ -199,7 +200,7 @@ enum KnowledgeCommand {
         #[arg(long)]
         all: bool,
         #[command(flatten)]
-        confirmation: erase::ConfirmationArgs,
+        confirmation: ConsentArgs,
     },
 }
 

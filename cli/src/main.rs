@@ -20,6 +20,7 @@ mod bundle;
 mod cache;
 mod chat;
 mod clock;
+mod consent;
 mod controllers;
 mod doctor;
 mod drain;

@@ -19,7 +19,8 @@ use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 
 use crate::backup::source::read_with_progress;
-use crate::{GlobalArgs, erase, show};
+use crate::consent::{self, ConsentArgs, Loss};
+use crate::{GlobalArgs, show};
 
 /// How many chunks of the backup wait for the controller.
 const UPLOAD_QUEUE_CHUNKS: usize = 8;
@@ -37,9 +38,8 @@ pub struct ProjectRestoreArgs {
     /// Leave out this item and what needs it; may be repeated
     #[arg(long, value_name = "ITEM")]
     except: Vec<String>,
-    /// Restore the listed items without asking [default: ask at a terminal, and otherwise only list them]
-    #[arg(long, short)]
-    yes: bool,
+    #[command(flatten)]
+    consent: ConsentArgs,
 }
 
 /// Writes into the body of a request.
@@ -66,25 +66,25 @@ pub async fn run(args: ProjectRestoreArgs, globals: &GlobalArgs) -> anyhow::Resu
     let listing = send_backup(&admin, &path, &args).await?;
     let count = listing.with_outcome(ItemRestoreOutcome::Restorable).count();
     let can_restore = count > 0 && check_whole(&listing).is_ok();
-    if !(globals.json && args.yes && can_restore) {
+    if !(globals.json && args.consent.is_given() && can_restore) {
         show::print(globals.json, &listing, format_listing)?;
     }
     check_whole(&listing)?;
     if !can_restore {
-        if args.yes {
+        if args.consent.is_given() {
             check_none_refused(&listing, &args.only)?;
         }
         return Ok(());
     }
 
     let mut path = format!("{path}?confirm=true");
-    if !args.yes {
-        if !erase::can_ask(globals.json) {
+    if !args.consent.is_given() {
+        if !consent::can_ask(globals.json) {
             eprintln!("nothing was restored; to restore these items, add --yes");
             return Ok(());
         }
-        let question = "A deletion may have been somebody's right. Restore these items?";
-        ensure!(erase::ask(question).await?, "nothing was restored");
+        let loss = Loss::new("restores these items, whose deletion may have been somebody's right");
+        args.consent.require(loss, globals.json).await?;
         path += &format!("&listing={}", listing.listing);
     }
     let report = send_backup(&admin, &path, &args).await?;

@@ -16,6 +16,7 @@ use izar_terminal::progress::start_transfer;
 use serde_json::{Value, json};
 
 use crate::backup::download;
+use crate::consent::{ConsentArgs, Recoverable};
 use crate::duration::{MS_PER_HOUR, parse_units};
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, erase, policy, project_restore, show};
@@ -98,7 +99,7 @@ pub enum TenantsCommand {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        consent: erase::ConfirmationArgs,
+        consent: ConsentArgs,
     },
 }
 
@@ -157,7 +158,7 @@ pub enum ProjectsCommand {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        consent: erase::ConfirmationArgs,
+        consent: ConsentArgs,
     },
     /// List a project's deleted files, knowledge bases and adapters that a backup has, and bring them back under new
     /// ids; needs the security and audit roles
@@ -239,17 +240,10 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
         TenantsCommand::Erase {
             name,
             dry_run,
-            consent: confirmation,
+            consent,
         } => {
             let path = |dry_run| format!("/v1/tenants/{name}/contexts?dry_run={dry_run}");
-            erase::run(
-                path,
-                dry_run,
-                confirmation,
-                erase::Recoverable::Nothing,
-                globals,
-            )
-            .await
+            erase::run(path, dry_run, consent, Recoverable::Nothing, globals).await
         }
         TenantsCommand::Remove { name } => remove("tenant", &name, globals).await,
         TenantsCommand::List => {
@@ -429,7 +423,7 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
         ProjectsCommand::Erase {
             name,
             dry_run,
-            consent: confirmation,
+            consent,
         } => {
             let path = |dry_run| {
                 format!(
@@ -437,14 +431,7 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
                     percent_encode(&name)
                 )
             };
-            erase::run(
-                path,
-                dry_run,
-                confirmation,
-                erase::Recoverable::Items,
-                globals,
-            )
-            .await
+            erase::run(path, dry_run, consent, Recoverable::Items, globals).await
         }
         ProjectsCommand::Restore(args) => project_restore::run(args, globals).await,
         ProjectsCommand::Remove { name } => remove("project", &name, globals).await,

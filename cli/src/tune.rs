@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::chat::ApiConnectionArgs;
-use crate::{erase, show};
+use crate::consent::{ConsentArgs, Loss, Recoverable};
+use crate::show;
 use follow::follow;
 
 const TUNING_JOBS_PATH: &str = "/v1/fine_tuning/jobs";
@@ -57,7 +58,7 @@ enum TuneCommand {
         #[arg(long)]
         keep_data: bool,
         #[command(flatten)]
-        consent: erase::ConfirmationArgs,
+        consent: ConsentArgs,
     },
     /// Write an adapter to a new folder, in the format of PEFT
     Export {
@@ -158,29 +159,27 @@ pub async fn run(args: TuneArgs, globals: &crate::GlobalArgs) -> anyhow::Result<
         TuneCommand::Remove {
             adapter,
             keep_data,
-            consent: confirmation,
+            consent,
         } => {
             let api = api()?;
             let jobs = api.list_all(TUNING_JOBS_PATH).await?;
             if let Some(job) = jobs.iter().find(|job| job["id"] == adapter) {
                 check_removable(job, &jobs, keep_data)?;
-                if confirmation.is_needed(as_json) {
-                    let description = format!("{adapter} with its training and validation files");
-                    erase::confirm(&description, erase::Recoverable::Items).await?;
-                }
+                let data = format!("{adapter} with its training and validation files");
+                let loss = Loss::erasure(&data, Recoverable::Items);
+                consent.require(loss, as_json).await?;
                 remove_files(&api, job, &jobs).await?;
                 let deleted = json!({"id": adapter, "object": job["object"], "deleted": true});
                 return show::print(as_json, &deleted, |_| format!("removed {adapter}\n"));
             }
-            if confirmation.is_needed(as_json) {
-                let data = if keep_data {
-                    ""
-                } else {
-                    ", and its training and validation files unless another job uses them"
-                };
-                let description = format!("{adapter} with its job{data}");
-                erase::confirm(&description, erase::Recoverable::Items).await?;
-            }
+            let files = if keep_data {
+                ""
+            } else {
+                ", and its training and validation files unless another job uses them"
+            };
+            let data = format!("{adapter} with its job{files}");
+            let loss = Loss::erasure(&data, Recoverable::Items);
+            consent.require(loss, as_json).await?;
             let deleted = api.delete(&format!("/v1/models/{adapter}")).await?;
             let job = jobs.iter().find(|job| job["fine_tuned_model"] == adapter);
             if let Some(job) = job.filter(|_| !keep_data) {

@@ -11,6 +11,7 @@ use izar_admin_types::{
 use izar_client::admin::percent_encode;
 use serde_json::json;
 
+use crate::consent::{ConsentArgs, Recoverable};
 use crate::names::warn_if_unknown;
 use crate::{GlobalArgs, end_users, erase, period, show};
 
@@ -80,7 +81,7 @@ pub enum ConversationsCommand {
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
-        consent: erase::ConfirmationArgs,
+        consent: ConsentArgs,
     },
     /// Show whether the erasure of deleted conversations and files is complete
     Erasures,
@@ -213,14 +214,14 @@ pub async fn run_contexts(
             project,
             user: Some(user),
             dry_run,
-            consent: confirmation,
+            consent,
             ..
-        } => end_users::erase(&project, &user, dry_run, confirmation, globals).await,
+        } => end_users::erase(&project, &user, dry_run, consent, globals).await,
         ConversationsCommand::Remove {
             project,
             context,
             dry_run,
-            consent: confirmation,
+            consent,
             ..
         } => {
             let query = |dry_run: bool| {
@@ -232,8 +233,8 @@ pub async fn run_contexts(
             erase::run(
                 |dry_run| path(&project, query(dry_run)),
                 dry_run,
-                confirmation,
-                erase::Recoverable::Nothing,
+                consent,
+                Recoverable::Nothing,
                 globals,
             )
             .await

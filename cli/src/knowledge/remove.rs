@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::list::{self, JsonArrayPrinter};
 use super::pairs::{AttributeFilterArgs, json_interpretations, listing_filters};
 use crate::api::{InferenceApiClient, json_text};
-use crate::{erase, printable, show};
+use crate::consent::{ConsentArgs, Loss, Recoverable};
+use crate::{printable, show};
 
 /// How many files the confirmation prompt names.
 const MAX_FILES_IN_CONFIRMATION: usize = 100;
@@ -20,7 +21,7 @@ pub async fn run(
     files: &[String],
     attribute_filter: &AttributeFilterArgs,
     removes_base: bool,
-    confirmation: erase::ConfirmationArgs,
+    confirmation: ConsentArgs,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let path = format!("/v1/vector_stores/{store_id}/files");
@@ -29,7 +30,7 @@ pub async fn run(
         removes_base || !names.is_empty(),
         "no document has these attributes; nothing was removed"
     );
-    if confirmation.is_needed(as_json) {
+    if !confirmation.is_given() {
         let mut listed: Vec<_> = names
             .values()
             .rev()
@@ -42,7 +43,8 @@ pub async fn run(
         );
         listed.extend(removes_base.then(|| "the knowledge base".into()));
         let description = listed.join(", ") + " and the stored turns that used them";
-        erase::confirm(&description, erase::Recoverable::Items).await?;
+        let loss = Loss::erasure(&description, Recoverable::Items);
+        confirmation.require(loss, as_json).await?;
     }
 
     let mut output = JsonArrayPrinter::new(as_json);

@@ -4,7 +4,8 @@
 //! listed.
 
 use crate::api::{InferenceApiClient, json_table, json_text};
-use crate::{erase, show};
+use crate::consent::{ConsentArgs, Loss, Recoverable};
+use crate::show;
 
 const UNUSED_FILE_TABLE_COLUMNS: [(&str, &str); 3] =
     [("FILE", "/filename"), ("ID", "/id"), ("BYTES", "/bytes")];
@@ -12,7 +13,7 @@ const UNUSED_FILE_TABLE_COLUMNS: [(&str, &str); 3] =
 /// Lists the unused files, and with `erasing` also erases them.
 pub async fn run(
     api: &InferenceApiClient,
-    erasing: Option<erase::ConfirmationArgs>,
+    erasing: Option<ConsentArgs>,
     as_json: bool,
 ) -> anyhow::Result<()> {
     let mut files = Vec::new();
@@ -27,10 +28,9 @@ pub async fn run(
         return Ok(());
     };
 
-    if confirmation.is_needed(as_json) {
-        let description = "these files and the stored turns that used them";
-        erase::confirm(description, erase::Recoverable::Items).await?;
-    }
+    let data = "these files and the stored turns that used them";
+    let loss = Loss::erasure(data, Recoverable::Items);
+    confirmation.require(loss, as_json).await?;
     for file in &files {
         api.delete(&format!("/v1/files/{}", json_text(&file["id"])))
             .await?;
