@@ -40,7 +40,7 @@ pub async fn list(
     });
     let mut acts = Vec::new();
     let mut next = Some(AuditTrailPosition::END);
-    while let Some(before) = next.filter(|_| acts.len() < limit) {
+    while let Some(before) = next.filter(|_| acts.len() <= limit) {
         let page: AdminActPage = globals
             .admin()
             .get(&globals.listing_path(&format!("/v1/acts?before={before}{filter}")))
@@ -48,6 +48,7 @@ pub async fn list(
         acts.extend(page.acts);
         next = page.next;
     }
+    let is_truncated = acts.len() > limit;
     acts.truncate(limit);
     if acts.is_empty() && !filter.is_empty() {
         eprintln!("warning: no act has this administrator; check the name, which must be exact");
@@ -73,13 +74,14 @@ pub async fn list(
             change,
         ]
     };
-    show::print(globals.json, &json!({"acts": acts}), |_| {
+    let listing = json!({"acts": acts, "truncated": is_truncated});
+    show::print(globals.json, &listing, |_| {
         show::table(
             &["TIME (UTC)", "WHO", "CALL", "CHANGE"],
             &acts.iter().map(row).collect::<Vec<_>>(),
         )
     })?;
-    if acts.len() == limit && !globals.json {
+    if is_truncated && !globals.json {
         period::note_truncated_list(limit);
     }
     Ok(())

@@ -102,7 +102,8 @@ async fn with_piped_text(question: &str) -> anyhow::Result<String> {
     Ok(parts.join("\n\n"))
 }
 
-/// Answers questions until the input ends. A failed answer does not end the conversation.
+/// Answers questions until the input ends. A failed answer does not end the conversation, but a script learns of it
+/// from the exit code.
 async fn converse(session: &mut ChatSession, model: &str) -> anyhow::Result<()> {
     let is_terminal = std::io::stdin().is_terminal();
     if is_terminal {
@@ -110,6 +111,7 @@ async fn converse(session: &mut ChatSession, model: &str) -> anyhow::Result<()> 
     }
     let mut editor = LineEditor::open()?;
     let mut plain_input = PipedInput::new(tokio::io::stdin());
+    let mut failures = 0;
     loop {
         let line = if let Some(editor) = &mut editor {
             editor.read_line()?
@@ -122,10 +124,10 @@ async fn converse(session: &mut ChatSession, model: &str) -> anyhow::Result<()> 
                 _ = tokio::signal::ctrl_c() => None,
             }
         };
-        let Some(line) = line else { return Ok(()) };
+        let Some(line) = line else { break };
         match ChatInputLine::parse(&line) {
             ChatInputLine::Empty => {}
-            ChatInputLine::Exit => return Ok(()),
+            ChatInputLine::Exit => break,
             ChatInputLine::Clear => session.clear(),
             ChatInputLine::Help => eprintln!("{CHAT_HELP_TEXT}"),
             ChatInputLine::UnknownCommand(command) => {
@@ -135,7 +137,10 @@ async fn converse(session: &mut ChatSession, model: &str) -> anyhow::Result<()> 
                 match session.ask(question.to_owned()).await {
                     Ok(()) => {}
                     Err(error) if is_output_closed(&error) => return Err(error),
-                    Err(error) => show::print_error(&error),
+                    Err(error) => {
+                        show::print_error(&error);
+                        failures += 1;
+                    }
                 }
                 if is_terminal {
                     eprintln!();
@@ -143,4 +148,9 @@ async fn converse(session: &mut ChatSession, model: &str) -> anyhow::Result<()> 
             }
         }
     }
+    ensure!(
+        is_terminal || failures == 0,
+        "{failures} of the questions got no whole answer"
+    );
+    Ok(())
 }

@@ -96,7 +96,7 @@ impl Loss {
         self
     }
 
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let mut text = format!("This {}.", printable::line(&self.effect));
         text += match self.recoverable {
             None => "",
@@ -126,7 +126,7 @@ pub fn require_one_meaning(name: &str, candidates: &[String], remedy: &str) -> a
 }
 
 /// Whether a person is there to answer a question.
-pub fn can_ask(as_json: bool) -> bool {
+fn can_ask(as_json: bool) -> bool {
     !as_json && stdin().is_terminal() && stdout().is_terminal() && stderr().is_terminal()
 }
 

@@ -9,6 +9,8 @@ use izar_admin_types::controllers::{Addresses, ControllerList, ControllerView, R
 use izar_client::admin::AdminClient;
 use izar_common::id::NodeId;
 
+use crate::consent::{ConsentArgs, Loss};
+use crate::names::ResourceKind;
 use crate::{GlobalArgs, show};
 
 const CONTROLLERS_API_PATH: &str = "/v1/controllers";
@@ -26,6 +28,8 @@ pub enum ControllersCommand {
     Remove {
         /// Name of the controller
         name: NodeId,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Give a controller a new address; then restart it there
     SetAddress(ControllerAddressArgs),
@@ -81,7 +85,12 @@ pub async fn run(command: ControllersCommand, globals: &GlobalArgs) -> anyhow::R
                 format!("Restart {name} at its new address, unless it already runs there.\n"),
             )
         }
-        ControllersCommand::Remove { name } => {
+        ControllersCommand::Remove { name, consent } => {
+            let controllers = ResourceKind::CONTROLLER.read(&admin).await?;
+            if controllers.find(name.as_str()).is_some() {
+                let loss = Loss::new(format!("stops controller {name} for good"));
+                consent.require(loss, globals.json).await?;
+            }
             let list = remove(&admin, &name).await?;
             (
                 list,

@@ -1,5 +1,6 @@
 //! `izar contexts export` and `izar contexts remove --user`: what a project has stored for one end user.
 
+use anyhow::ensure;
 use izar_admin_types::users::{UserErasureSummary, UserTurnPage};
 use izar_client::admin::percent_encode;
 use serde_json::json;
@@ -7,22 +8,22 @@ use serde_json::json;
 use crate::consent::{ConsentArgs, Loss, Recoverable};
 use crate::{GlobalArgs, show};
 
-const USER_NOT_FOUND_WARNING: &str =
-    "warning: the project has no stored turn of this user; names must match exactly";
+const USER_NOT_FOUND: &str =
+    "the project has no stored turn of this user; names must match exactly";
 
 /// Prints page by page, because images can make an export larger than the memory.
 pub async fn export(project: &str, user: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = format!("/v1/projects/{}/users/export", percent_encode(project));
     let mut after: Option<String> = None;
+    let mut is_found = false;
     loop {
         let body = json!({"user": user, "after": after});
         let page: UserTurnPage = globals.admin().post(&path, &body).await?;
-        if after.is_none() && page.turns.is_empty() {
-            eprintln!("{USER_NOT_FOUND_WARNING}");
-        }
+        is_found |= !page.turns.is_empty();
         page.turns.iter().try_for_each(show::print_json_line)?;
         after = page.next;
         if after.is_none() {
+            ensure!(is_found, USER_NOT_FOUND);
             return Ok(());
         }
     }
@@ -44,10 +45,10 @@ pub async fn erase(
         consent.require(loss, globals.json).await?;
     }
     let erased: UserErasureSummary = admin.post(&path, &body(dry_run)).await?;
-    if erased.contexts == 0 {
-        eprintln!("{USER_NOT_FOUND_WARNING}");
-    }
-    show::print(globals.json, &erased, format_summary)
+    show::print(globals.json, &erased, format_summary)?;
+    // A misspelt name must not pass for an erasure.
+    ensure!(dry_run || erased.contexts > 0, USER_NOT_FOUND);
+    Ok(())
 }
 
 fn format_summary(erased: &UserErasureSummary) -> String {

@@ -1,5 +1,7 @@
 //! `izar filters`: the word lists of projects.
 
+mod weakening;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -14,6 +16,7 @@ use izar_documents::word_list;
 use izar_state::filter::{FilterDirection, WordList};
 use serde_json::{Value, json};
 
+use crate::consent::{ConsentArgs, Loss};
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, show};
 
@@ -28,6 +31,8 @@ pub enum WordFiltersCommand {
         project: String,
         #[command(flatten)]
         list: WordListFileArgs,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// List the projects that have a word list
     List,
@@ -40,6 +45,8 @@ pub enum WordFiltersCommand {
     Remove {
         /// Name of the project
         project: String,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Check a word list and show what it does to a text; needs no cluster
     Test {
@@ -62,9 +69,25 @@ pub struct WordListFileArgs {
 pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::Result<()> {
     let path = |project: &str| format!("/v1/filters/{}", percent_encode(project));
     match command {
-        WordFiltersCommand::Set { project, list } => {
-            let body = json!({ "text": read_word_list(&list)?.0 });
-            let previous_lists = ResourceKind::WORD_LIST.list(&globals.admin()).await;
+        WordFiltersCommand::Set {
+            project,
+            list,
+            consent,
+        } => {
+            let (text, _) = read_word_list(&list)?;
+            let previous_lists = ResourceKind::WORD_LIST.read(&globals.admin()).await?;
+            if !consent.is_given() && previous_lists.find(&project).is_some() {
+                let old: ProjectWordList = globals.admin().get(&path(&project)).await?;
+                let headings = Vec::from_iter(weakening::weakened_headings(&old.text, &text));
+                if !headings.is_empty() {
+                    let effect = format!(
+                        "may let texts pass that project {project} filters now, because it changes {}",
+                        headings.join(", ")
+                    );
+                    consent.require(Loss::new(effect), globals.json).await?;
+                }
+            }
+            let body = json!({ "text": text });
             let summary: WordListSummary = globals.admin().put(&path(&project), &body).await?;
             show::print(globals.json, &summary, |summary| {
                 previous_lists.describe_outcome(&project, summary)
@@ -85,7 +108,14 @@ pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::R
                 .await?;
             show::print(globals.json, &filter, |filter| filter.text.to_string())
         }
-        WordFiltersCommand::Remove { project } => {
+        WordFiltersCommand::Remove { project, consent } => {
+            let lists = ResourceKind::WORD_LIST.read(&globals.admin()).await?;
+            if lists.find(&project).is_some() {
+                let effect = format!(
+                    "deletes the word list of project {project}, whose texts then pass unfiltered"
+                );
+                consent.require(Loss::new(effect), globals.json).await?;
+            }
             let removed: Value = globals.admin().delete(&path(&project)).await?;
             show::print(globals.json, &removed, |_| {
                 format!("removed the word list of {project}\n")

@@ -10,7 +10,7 @@ use izar_admin_types::history::{
 use izar_admin_types::overview::TableRowsWithTotal;
 use izar_client::admin::percent_encode;
 
-use crate::names::warn_if_unknown;
+use crate::names::require_known;
 use crate::{GlobalArgs, period, show};
 
 /// How many models and projects are shown; `--json` has more.
@@ -71,11 +71,14 @@ impl RequestFilterArgs {
             .collect()
     }
 
-    /// Warns of what may explain an empty result: an empty period, or an unknown model or project.
-    pub async fn warn_of_no_match(&self, globals: &GlobalArgs) {
-        period::warn_if_empty(&self.since, &self.until, false);
-        warn_if_unknown("model", self.model.as_deref(), globals).await;
-        warn_if_unknown("project", self.project.as_deref(), globals).await;
+    pub fn check_period(&self) -> anyhow::Result<()> {
+        period::check(&self.since, &self.until, false)
+    }
+
+    /// Fails if an unknown model or project explains an empty result.
+    pub async fn check_names(&self, globals: &GlobalArgs) -> anyhow::Result<()> {
+        require_known("model", self.model.as_deref(), globals).await?;
+        require_known("project", self.project.as_deref(), globals).await
     }
 }
 
@@ -83,15 +86,15 @@ pub async fn run(
     TrafficHistoryArgs { filter, steps }: TrafficHistoryArgs,
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
+    filter.check_period()?;
     let path = format!("/v1/history?steps={steps}{}", filter.query_parameters());
     let report: TrafficReport = globals.admin().get(&globals.listing_path(&path)).await?;
-    period::warn_if_empty(&filter.since, &filter.until, false);
     if !report.is_complete {
         eprintln!(
             "warning: some requests are missing, because this controller is still reading the audit trail, or lacks a part of it"
         );
     } else if report.total.requests == 0 {
-        filter.warn_of_no_match(globals).await;
+        filter.check_names(globals).await?;
     }
     if report.is_folded {
         eprintln!("izar: note: in the busiest hours, quiet projects or models count as (others)");

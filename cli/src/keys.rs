@@ -2,7 +2,7 @@
 
 mod key_ref;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::Subcommand;
 use izar_admin_types::access::DutySeparationStatus;
 use izar_admin_types::{ApiKeyList, ApiKeyStatus, ApiKeyView, CreatedApiKey, Policy};
@@ -10,7 +10,9 @@ use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::seal::PepperRotationSlot;
 use serde_json::json;
 
+use crate::consent::{ConsentArgs, Loss};
 use crate::names::ResourceKind;
+use crate::sites::require_revoked_everywhere;
 use crate::{GlobalArgs, policy, show};
 pub use key_ref::ApiKeyRef;
 
@@ -52,6 +54,8 @@ pub enum KeysCommand {
         /// New setting; without it, the current one is shown
         #[arg(value_parser = ["on", "off"])]
         state: Option<String>,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Change the note, scopes and quotas of a key; options that are not given stay unchanged
     Set {
@@ -77,14 +81,14 @@ pub enum KeysCommand {
         /// Bearer key or secret key; `-` reads it from standard input
         secret: String,
     },
-    /// Revoke a key permanently
+    /// Revoke a key permanently; fails if the other site does not confirm it, but the key is revoked here in any case
     Revoke {
         /// Key id, access key or secret; `-` reads it from standard input
         id: String,
         /// Only show the key that would be affected
         #[arg(long)]
         dry_run: bool,
-        /// Exit with 1 if the other site has not confirmed it; the key is revoked here in any case
+        /// Has no effect, because every revocation is strict
         #[arg(long)]
         strict: bool,
     },
@@ -135,31 +139,35 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
                 format_key,
             )
         }
-        KeysCommand::Separation { state } => {
-            let view = match state {
-                Some(state) => {
-                    admin
-                        .put("/v1/separation", &json!({"enabled": state == "on"}))
-                        .await?
+        KeysCommand::Separation { state, consent } => {
+            let mut view: DutySeparationStatus = admin.get("/v1/separation").await?;
+            if let Some(state) = state {
+                let enabled = state == "on";
+                if view.enabled && !enabled {
+                    let effect =
+                        "lets the security role alone make a key that reads any conversation";
+                    consent.require(Loss::new(effect), globals.json).await?;
                 }
-                None => admin.get("/v1/separation").await?,
-            };
+                view = admin
+                    .put("/v1/separation", &json!({"enabled": enabled}))
+                    .await?;
+            }
             show::print(globals.json, &view, |view| {
                 format!("separation is {}\n", describe_separation(view))
             })
         }
         KeysCommand::Set { id, note, policy } => {
             let mut view: Option<ApiKeyView> = None;
+            let changes = policy.into_changes();
+            if changes != json!({}) {
+                view = Some(admin.put(&path(&id, "policy"), &changes).await?);
+            }
             if let Some(note) = note {
                 view = Some(
                     admin
                         .put(&path(&id, "note"), &json!({"note": note}))
                         .await?,
                 );
-            }
-            let changes = policy.into_changes();
-            if changes != json!({}) {
-                view = Some(admin.put(&path(&id, "policy"), &changes).await?);
             }
             let view = view.context("nothing to change; see: izar keys set --help")?;
             warn_if_unusable(&view, &admin).await;
@@ -194,7 +202,8 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
                     v.id,
                     pending_site_note(v)
                 )
-            })
+            })?;
+            require_revoked_everywhere(view.pending_at.as_ref(), &admin).await
         }
         KeysCommand::List => show::print(
             globals.json,
@@ -203,16 +212,12 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
                 .await?,
             |all| format_keys(&all.keys),
         ),
-        KeysCommand::Revoke { id, strict, .. } => {
+        KeysCommand::Revoke { id, .. } => {
             let view: ApiKeyView = ApiKeyRef::from_argument(&id)?.revoke(&admin).await?;
             show::print(globals.json, &view, |v| {
                 format!("key {} is revoked{}\n", v.id, pending_site_note(v))
             })?;
-            ensure!(
-                !strict || view.pending_at.is_none(),
-                "the other site has not confirmed the revocation"
-            );
-            Ok(())
+            require_revoked_everywhere(view.pending_at.as_ref(), &admin).await
         }
         KeysCommand::Remove(IrreversibleApiKeyArgs { id, .. }) => {
             let view: ApiKeyView = admin
@@ -345,7 +350,7 @@ fn format_keys(keys: &[ApiKeyView]) -> String {
                         .map(show::time)
                         .or(key.last_used_day.clone()),
                 ),
-                policy::summary(&key.policy),
+                policy::summary(&key.policy, None),
                 key.note.clone(),
             ]
         })

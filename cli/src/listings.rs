@@ -358,6 +358,7 @@ pub async fn run_turns(command: TurnsCommand, globals: &GlobalArgs) -> anyhow::R
         filter,
         min_duration,
     } = command;
+    filter.check_period()?;
     let mut path = format!(
         "/v1/turns?limit={limit}&open={open}{}",
         filter.query_parameters()
@@ -368,7 +369,10 @@ pub async fn run_turns(command: TurnsCommand, globals: &GlobalArgs) -> anyhow::R
         let time = calendar::format_time(ms + 999);
         eprintln!("warning: the search ran out of time; for older requests, add --until {time}");
     } else if turns.turns.is_empty() {
-        filter.warn_of_no_match(globals).await;
+        filter.check_names(globals).await?;
+    }
+    if turns.truncated && !globals.json {
+        crate::period::note_truncated_list(turns.turns.len());
     }
     show::print(globals.json, &turns, |turns| {
         let rows: Vec<Vec<String>> = turns

@@ -35,6 +35,7 @@ mod history;
 mod hub;
 mod keys;
 mod knowledge;
+mod legal_holds;
 mod level;
 mod listings;
 mod manual;
@@ -264,7 +265,10 @@ fn suggest_models_command(mut error: clap::Error) -> clap::Error {
 fn find_conflict(CommandLineArgs { globals, command }: &CommandLineArgs) -> Option<&'static str> {
     match command {
         TopLevelCommand::Usage(usage::UsageArgs { csv: true, .. })
-        | TopLevelCommand::Audit(audit::AuditTrailCommand::Search { csv: true, .. })
+        | TopLevelCommand::Audit(audit::AuditTrailCommand::Search(audit::AuditSearchArgs {
+            csv: true,
+            ..
+        }))
             if globals.json =>
         {
             Some("use either --csv or --json")

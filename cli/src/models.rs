@@ -3,16 +3,17 @@
 mod calling;
 mod check;
 mod compare;
+pub mod dependents;
 mod deploy;
 mod evaluation;
 pub mod import;
-pub mod knowledge_bases;
 mod logs;
 mod origins;
 mod plan;
 mod planned_pull;
 mod prune;
 mod pull;
+mod removal;
 mod scaling;
 mod source;
 mod wait;
@@ -21,15 +22,15 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Subcommand;
-use izar_admin_types::{
-    DeploymentList, DeploymentView, ModelList, ModelView, SamplingDefaultsView,
-};
+use izar_admin_types::{DeploymentList, DeploymentView, ModelList, SamplingDefaultsView};
 use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::wire::agent::WorkerThreadAllotment;
 use serde_json::{Value, json};
 
+use crate::consent::ConsentArgs;
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, show};
+use dependents::require_consent_for_alias;
 use izar_client::programs;
 
 #[derive(Debug, Subcommand)]
@@ -82,6 +83,8 @@ pub enum ModelsCommand {
     Undeploy {
         /// Name of the deployment
         name: String,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Give a deployment another name, or move an alias to another deployment
     Alias {
@@ -89,16 +92,22 @@ pub enum ModelsCommand {
         alias: String,
         /// Name of the deployment
         deployment: String,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Remove an alias
     Unalias {
         /// Alias to remove; its deployment stays
         alias: String,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Remove an unused model revision, and its files from every controller and agent
     Remove {
         /// Name of a model with a single revision, or the first digits of a revision
         model: String,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Free disk space: delete the model files that agents no longer use, and unfinished imports
     Prune,
@@ -156,8 +165,12 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
             });
             let idle = idle_after
                 .map(|seconds| format!("{name} {}\n", deploy::describe_idle_timeout(seconds)));
-            let inputs = truncate_inputs
-                .map(|truncates| crate::routes::describe_truncation(&name, truncates));
+            let inputs = match truncate_inputs {
+                Some(is_on) => {
+                    Some(crate::routes::describe_truncation(&admin, &name, is_on).await?)
+                }
+                None => None,
+            };
             let token_ids = trust_token_ids.map(|trusts| {
                 let outcome = if trusts { "embedded" } else { "refused" };
                 format!("token ids for {name} are {outcome}\n")
@@ -171,27 +184,31 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
         ModelsCommand::Check(options) => Box::pin(check::run(options, globals)).await,
         ModelsCommand::Compare(options) => Box::pin(compare::run(options, globals)).await,
         ModelsCommand::Logs(options) => logs::run(options, globals).await,
-        ModelsCommand::Undeploy { name } => {
-            let removed: Value = admin
-                .delete(&format!("/v1/deployments/{}", percent_encode(&name)))
-                .await?;
-            knowledge_bases::warn_if_model_removed(&admin, |base| base.model.as_str() == name)
-                .await;
-            show::print(globals.json, &removed, |_| format!("{name} is removed\n"))
+        ModelsCommand::Undeploy { name, consent } => {
+            removal::undeploy(&name, consent, globals).await
         }
-        ModelsCommand::Alias { alias, deployment } => {
-            let body = json!({ "deployment": deployment });
-            let previous_aliases = ResourceKind::ALIAS.list(&admin).await;
-            let updated: Value = admin
-                .put(&format!("/v1/aliases/{}", percent_encode(&alias)), &body)
-                .await?;
-            previous_aliases.warn_if_similar(&alias);
-            if let Some(warning) = updated["warning"].as_str() {
-                deploy::print_warning(warning);
-            }
+        ModelsCommand::Alias {
+            alias,
+            deployment,
+            consent,
+        } => {
+            let previous_aliases = ResourceKind::ALIAS.read(&admin).await?;
             let previous_target = previous_aliases
                 .find(&alias)
                 .and_then(|row| row["name"].as_str());
+            if let Some(loss) = previous_aliases.loss_by_typo(&alias) {
+                consent.require(loss, globals.json).await?;
+            }
+            if previous_target != Some(deployment.as_str()) {
+                require_consent_for_alias(&alias, "moves", consent, globals).await?;
+            }
+            let body = json!({ "deployment": deployment });
+            let updated: Value = admin
+                .put(&format!("/v1/aliases/{}", percent_encode(&alias)), &body)
+                .await?;
+            if let Some(warning) = updated["warning"].as_str() {
+                deploy::print_warning(warning);
+            }
             show::print(globals.json, &updated, |_| match previous_target {
                 None => format!("{alias} is an alias of {deployment}\n"),
                 Some(previous_target) if previous_target == deployment => {
@@ -204,7 +221,8 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
                 }
             })
         }
-        ModelsCommand::Unalias { alias } => {
+        ModelsCommand::Unalias { alias, consent } => {
+            require_consent_for_alias(&alias, "removes", consent, globals).await?;
             let removed: Value = admin
                 .delete(&format!("/v1/aliases/{}", percent_encode(&alias)))
                 .await?;
@@ -212,23 +230,7 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
                 format!("alias {alias} is removed\n")
             })
         }
-        ModelsCommand::Remove { model } => {
-            let removed: ModelView = admin
-                .delete(&format!("/v1/models/{}", percent_encode(&model)))
-                .await?;
-            knowledge_bases::warn_if_model_removed(&admin, |base| {
-                base.revision == removed.revision
-            })
-            .await;
-            show::print(globals.json, &removed, |m| {
-                let revision = show::short_hash(&m.revision);
-                let size = show::bytes(m.bytes);
-                format!(
-                    "{} (revision {revision}) is removed, and so are its files on every controller and agent ({size})\n",
-                    m.name
-                )
-            })
-        }
+        ModelsCommand::Remove { model, consent } => removal::remove(&model, consent, globals).await,
         ModelsCommand::List => list(&admin, globals).await,
         ModelsCommand::Inspect { path } => inspect(&admin, path, globals.json).await,
     }

@@ -4,11 +4,11 @@ mod kinds;
 mod listing;
 mod similar;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail, ensure};
 use serde_json::Value;
 
 use crate::{GlobalArgs, printable};
-pub use listing::ResourceKind;
+pub use listing::{FetchedResourceRows, ResourceKind};
 pub use similar::did_you_mean;
 
 /// The words before an unknown name in a controller's refusal, and what the name may stand for. Refusals
@@ -80,12 +80,16 @@ pub fn warn_if_similar<'a>(noun: &str, name: &str, others: impl Iterator<Item = 
     }
 }
 
-/// Warns if there is no such key, project, tenant, model or site. It is no error, because records outlast
-/// what they name. The name is not repeated, because somebody may have given a key's secret for its id.
-pub async fn warn_if_unknown(kind: &str, name: Option<&str>, globals: &GlobalArgs) {
-    let Some(name) = name else { return };
+/// Fails if there is no such key, project, tenant, model or site. Records outlast what they name, so call it only
+/// after an empty result. The name is not repeated, because somebody may have given a key's secret for its id.
+pub async fn require_known(
+    kind: &str,
+    name: Option<&str>,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
+    let Some(name) = name else { return Ok(()) };
     if kind == "model" {
-        return warn_if_unknown_model(name, globals).await;
+        return require_known_model(name, globals).await;
     }
     let collection = format!("{kind}s");
     let Ok(listing) = globals
@@ -93,7 +97,7 @@ pub async fn warn_if_unknown(kind: &str, name: Option<&str>, globals: &GlobalArg
         .get::<Value>(&format!("/v1/{collection}?stale=true"))
         .await
     else {
-        return;
+        return Ok(());
     };
     let (rows, subcommand): (Vec<_>, _) = match listing[&collection].as_array() {
         Some(rows) => (rows.iter().collect(), " list"),
@@ -107,25 +111,24 @@ pub async fn warn_if_unknown(kind: &str, name: Option<&str>, globals: &GlobalArg
     let names: Vec<&str> = names.flatten().collect();
     if !names.contains(&name) {
         let hint = did_you_mean(name, names.into_iter());
-        eprintln!("warning: there is no such {kind}; see izar {kind}s{subcommand}{hint}");
+        bail!("there is no such {kind}; see izar {kind}s{subcommand}{hint}");
     }
+    Ok(())
 }
 
 /// Requests are counted under the deployment or hosted model that took them, whatever name they used.
-async fn warn_if_unknown_model(name: &str, globals: &GlobalArgs) {
+async fn require_known_model(name: &str, globals: &GlobalArgs) -> anyhow::Result<()> {
     let admin = globals.admin();
     let deployments = ResourceKind::DEPLOYMENT.list(&admin).await;
     let hosted = ResourceKind::HOSTED_MODEL.list(&admin).await;
     let names = || deployments.names().chain(hosted.names());
     if !deployments.was_read() || names().any(|known| known == name) {
-        return;
+        return Ok(());
     }
-    if ResourceKind::ROUTE.list(&admin).await.find(name).is_some() {
-        eprintln!(
-            "warning: {name} is a route or an alias; name one of its models, from izar routes list"
-        );
-    } else {
-        let hint = did_you_mean(name, names());
-        eprintln!("warning: there is no such model; see izar models list{hint}");
-    }
+    ensure!(
+        ResourceKind::ROUTE.list(&admin).await.find(name).is_none(),
+        "{name} is a route or an alias; name one of its models, from izar routes list"
+    );
+    let hint = did_you_mean(name, names());
+    bail!("there is no such model; see izar models list{hint}")
 }

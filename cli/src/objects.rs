@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use izar_admin_types::storage::{ObjectStoreStatus, RestoreObjectAdoptionRequest};
 
+use crate::consent::{ConsentArgs, Loss};
 use crate::{GlobalArgs, show};
 
 pub const VERSIONED_BUCKET_WARNING: &str =
@@ -17,6 +18,8 @@ pub enum ObjectStoreCommand {
         /// Also accept that objects which the store lacks are gone for good
         #[arg(long)]
         lost: bool,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
 }
 
@@ -24,7 +27,12 @@ pub async fn run(command: Option<ObjectStoreCommand>, globals: &GlobalArgs) -> a
     let admin = globals.admin();
     let store: ObjectStoreStatus = match command {
         None => admin.get("/v1/objects").await?,
-        Some(ObjectStoreCommand::Adopt { lost }) => {
+        Some(ObjectStoreCommand::Adopt { lost, consent }) => {
+            let before: ObjectStoreStatus = admin.get("/v1/objects").await?;
+            if before.needs_adoption {
+                let effect = "lets this site delete the objects from before its restore, which the original site needs if it still runs";
+                consent.require(Loss::new(effect), globals.json).await?;
+            }
             admin
                 .post("/v1/objects/adopt", &RestoreObjectAdoptionRequest { lost })
                 .await?

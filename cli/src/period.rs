@@ -1,7 +1,6 @@
-//! The periods of searches and bills, and warnings when a result covers less than was probably meant.
+//! The periods of searches and bills. One that cannot be what was meant is refused.
 
-use std::sync::Once;
-
+use anyhow::{bail, ensure};
 use izar_admin_types::calendar;
 use izar_common::clock::wall_ms;
 
@@ -10,28 +9,35 @@ use crate::show;
 const DAY_MS: u64 = 86_400_000;
 
 /// The first day of a month, or the day that was a duration ago. The controller checks anything else.
-pub fn first_day(text: String) -> String {
+pub fn first_day(text: String) -> anyhow::Result<String> {
     resolve_day(text, &[1])
 }
 
 /// Like [`first_day`], with the last day of a month.
-pub fn last_day(text: String) -> String {
+pub fn last_day(text: String) -> anyhow::Result<String> {
     resolve_day(text, &[31, 30, 29, 28])
 }
 
-/// Warns, once, of a period that can hold nothing.
-pub fn warn_if_empty(begin: &Option<String>, end: &Option<String>, includes_end: bool) {
-    static EMPTY_PERIOD_WARNED: Once = Once::new();
+/// Fails for a period that can hold nothing.
+pub fn check(
+    begin: &Option<String>,
+    end: &Option<String>,
+    includes_end: bool,
+) -> anyhow::Result<()> {
     let reason = match [begin, end].map(|text| text.as_deref().and_then(parse_time_ms)) {
         [Some(begin), Some(end)] if end < begin => "ends before it begins",
         [Some(begin), Some(end)] if end == begin && !includes_end => {
             "is empty, because --until is not included; give a later one"
         }
-        // Tomorrow has begun in some time zones.
-        [Some(begin), _] if begin > wall_ms() + DAY_MS => "is in the future",
-        _ => return,
+        [Some(begin), _] if is_in_future(begin) => "is in the future",
+        _ => return Ok(()),
     };
-    EMPTY_PERIOD_WARNED.call_once(|| eprintln!("warning: the period {reason}"));
+    bail!("the period {reason}")
+}
+
+/// Leaves a day's room, because tomorrow has begun in some time zones.
+pub fn is_in_future(ms: u64) -> bool {
+    ms > wall_ms() + DAY_MS
 }
 
 /// Says that a list has reached its limit before the beginning of its period.
@@ -40,23 +46,22 @@ pub fn note_truncated_list(limit: usize) {
 }
 
 /// Resolves a duration or a month to a day. For a month, takes the first of the `days` that it has.
-fn resolve_day(text: String, days: &[u8]) -> String {
+fn resolve_day(text: String, days: &[u8]) -> anyhow::Result<String> {
     if let Some(ms) = calendar::parse_duration(&text) {
         let day = show::time(wall_ms().saturating_sub(ms))[..10].to_owned();
-        if ms < DAY_MS && text.ends_with('m') {
-            eprintln!(
-                "warning: {text} counts minutes, so it means {day}; write a month as {day:.7}"
-            );
-        }
-        return day;
+        ensure!(
+            ms >= DAY_MS || !text.ends_with('m'),
+            "{text} counts minutes, not months; write a month as {day:.7}, or a day as {day}"
+        );
+        return Ok(day);
     }
     let mut dates = days.iter().map(|day| format!("{text}-{day:02}"));
-    dates
-        .find(|date| parse_time_ms(date).is_some())
-        .unwrap_or(text)
+    let date = dates.find(|date| parse_time_ms(date).is_some());
+    Ok(date.unwrap_or(text))
 }
 
-fn parse_time_ms(text: &str) -> Option<u64> {
+/// Reads a date, a time, or a duration before now.
+pub fn parse_time_ms(text: &str) -> Option<u64> {
     calendar::parse_operator_time(text, |ms| wall_ms().checked_sub(ms))
 }
 
@@ -74,7 +79,8 @@ mod tests {
             ("2027-13", ["2027-13"; 2]),
             ("2027", ["2027"; 2]),
         ] {
-            assert_eq!([first_day(text.into()), last_day(text.into())], days);
+            let found = [first_day, last_day].map(|day| day(text.into()).unwrap());
+            assert_eq!(found, days);
         }
     }
 }

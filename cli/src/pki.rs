@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use izar_admin_types::access::{Revoke, RevokedCertificates};
+use izar_admin_types::access::{CertificateRevocationResult, Revoke, RevokedCertificates};
 use izar_common::id::{ClusterId, NodeId, NodeIdentity, NodeRole, SiteId};
 use izar_common::tls::{Revocation, pki};
 use serde_json::json;
 
+use crate::sites::require_revoked_everywhere;
 use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
@@ -83,10 +84,14 @@ pub async fn run(command: PkiCommand, globals: &GlobalArgs) -> anyhow::Result<()
             let request = Revoke {
                 newest: read_certificate(&newest)?,
             };
-            let revoked: Revocation = globals.admin().post("/v1/revocations", &request).await?;
-            show::print(as_json, &revoked, |Revocation { role, node, .. }| {
+            let admin = globals.admin();
+            let revoked: CertificateRevocationResult =
+                admin.post("/v1/revocations", &request).await?;
+            let Revocation { role, node, .. } = &revoked.revocation;
+            show::print(as_json, &revoked, |_| {
                 format!("{role} {node}: all certificates older than this one are revoked\n")
-            })
+            })?;
+            require_revoked_everywhere(revoked.pending_at.as_ref(), &admin).await
         }
         PkiCommand::Revoked => show::print(
             as_json,

@@ -51,8 +51,9 @@ pub struct AccessPolicyArgs {
 impl AccessPolicyArgs {
     /// The fields that change, as the admin socket expects them.
     pub fn into_changes(self) -> Value {
-        // A burst belongs to its rate, so a new rate resets it.
-        let sets_burst = self.burst.is_some() || self.requests_per_second.is_some();
+        // There is no burst without a rate.
+        let lifts_rate = self.requests_per_second == Some(Value::Null);
+        let sets_burst = self.burst.is_some() || lifts_rate;
         let fields = [
             ("operations", self.operations),
             ("models", self.models),
@@ -71,19 +72,11 @@ impl AccessPolicyArgs {
     }
 }
 
-/// Warns of scopes that allow nothing now, or more than they seem to. They are accepted: for example, a
+/// Warns of scopes that allow nothing now. They are accepted: for example, a
 /// model may be deployed later.
 pub async fn warn_about_scopes(policy: &Policy, holder: &str, admin: &AdminClient) {
     if is_expired(policy) {
         eprintln!("warning: {holder} has already expired");
-    }
-    for network in policy.networks.iter().flatten() {
-        let whole_network = network.trunc();
-        if whole_network != *network {
-            eprintln!(
-                "warning: {holder} allows all of {whole_network}, which is what {network} means"
-            );
-        }
     }
     let Some(models) = &policy.models else { return };
     let Ok(DeploymentList { deployments, .. }) = admin.get("/v1/deployments?stale=true").await
@@ -128,7 +121,7 @@ pub fn is_expired(policy: &Policy) -> bool {
 }
 
 /// A policy in one line; a dash if it allows everything.
-pub fn summary(policy: &Policy) -> String {
+pub fn summary(policy: &Policy, tokens_per_month: Option<u64>) -> String {
     fn list<T>(items: &Option<Vec<T>>, format_item: fn(&T) -> String) -> Option<String> {
         Some(
             items
@@ -157,6 +150,7 @@ pub fn summary(policy: &Policy) -> String {
             .map(|ms| format!("until {} UTC", show::time(ms))),
         policy.calls_per_day.map(|n| format!("{n} calls/day")),
         policy.tokens_per_day.map(|n| format!("{n} tokens/day")),
+        tokens_per_month.map(|n| format!("{n} tokens/month")),
         policy
             .requests_per_second
             .map(|n| format!("{n} requests/s")),
@@ -207,7 +201,7 @@ fn parse_expiry(text: &str) -> Result<Value, &'static str> {
     }
 }
 
-fn parse_limit(text: &str) -> Result<Value, &'static str> {
+pub fn parse_limit(text: &str) -> Result<Value, &'static str> {
     match text {
         "unlimited" => Ok(Value::Null),
         _ => text

@@ -1,7 +1,6 @@
 //! `izar projects restore`: brings back a project's deleted items from a backup.
 //!
 //! The controller has the keys, so this program only sends it the backup: once for the listing, and again to restore.
-//! Unlike an erasure, it never goes ahead unasked, not even in a script.
 
 use std::io;
 
@@ -38,6 +37,9 @@ pub struct ProjectRestoreArgs {
     /// Leave out this item and what needs it; may be repeated
     #[arg(long, value_name = "ITEM")]
     except: Vec<String>,
+    /// Only list what would be restored
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     consent: ConsentArgs,
 }
@@ -65,32 +67,31 @@ pub async fn run(args: ProjectRestoreArgs, globals: &GlobalArgs) -> anyhow::Resu
 
     let listing = send_backup(&admin, &path, &args).await?;
     let count = listing.with_outcome(ItemRestoreOutcome::Restorable).count();
-    let can_restore = count > 0 && check_whole(&listing).is_ok();
-    if !(globals.json && args.consent.is_given() && can_restore) {
-        show::print(globals.json, &listing, format_listing)?;
-    }
-    check_whole(&listing)?;
-    if !can_restore {
-        if args.consent.is_given() {
-            check_none_refused(&listing, &args.only)?;
-        }
-        return Ok(());
-    }
-
-    let mut path = format!("{path}?confirm=true");
-    if !args.consent.is_given() {
-        if !consent::can_ask(globals.json) {
-            eprintln!("nothing was restored; to restore these items, add --yes");
+    let checked = check_whole(&listing).and_then(|()| {
+        if args.dry_run {
             return Ok(());
         }
-        let loss = Loss::new("restores these items, whose deletion may have been somebody's right");
-        args.consent.require(loss, globals.json).await?;
+        check_selection(&listing, &args.only)
+    });
+    let restores = !args.dry_run && count > 0 && checked.is_ok();
+    // A script gets one JSON value.
+    if !(globals.json && args.consent.is_given() && restores) {
+        show::print(globals.json, &listing, format_listing)?;
+    }
+    if !restores {
+        return checked;
+    }
+
+    let loss = Loss::new("restores these items, whose deletion may have been somebody's right");
+    args.consent.require(loss, globals.json).await?;
+    let mut path = format!("{path}?confirm=true");
+    if !args.consent.is_given() {
         path += &format!("&listing={}", listing.listing);
     }
     let report = send_backup(&admin, &path, &args).await?;
     show::print(globals.json, &report, format_result)?;
     check_whole(&report)?;
-    check_none_refused(&report, &args.only)
+    check_selection(&report, &args.only)
 }
 
 async fn send_backup(
@@ -131,38 +132,48 @@ fn check_whole(report: &ProjectRestoreReport) -> anyhow::Result<()> {
     )
 }
 
-/// Fails if all the items that an entry of `--only` names are refused.
-fn check_none_refused(report: &ProjectRestoreReport, only: &[String]) -> anyhow::Result<()> {
+/// Fails unless the project gets or has something, also for each entry of `--only`, and each name there has one meaning.
+fn check_selection(report: &ProjectRestoreReport, only: &[String]) -> anyhow::Result<()> {
     for entry in only {
+        let has_name = |item: &&DeletedItem| item.name.as_ref() == Some(entry);
+        // A document has the name of its file.
+        let namesakes: Vec<String> = report
+            .with_outcome(ItemRestoreOutcome::Restorable)
+            .filter(|item| has_name(item) && !matches!(item.kind, DeletedItemKind::Document))
+            .map(|item| format!("{} {}", kind_name(item.kind), item.id))
+            .collect();
+        consent::require_one_meaning(entry, &namesakes, "give --only the ids that you mean")?;
+
         let is_named = |item: &&DeletedItem| {
             item.id == *entry
-                || item.name.as_ref() == Some(entry)
+                || has_name(item)
                 || item.kind.selection_word() == Some(entry.as_str())
         };
         let named: Vec<&DeletedItem> = report.items.iter().filter(is_named).collect();
         if let Some(first) = named.first()
-            && named.iter().all(|item| is_refused(item.outcome))
+            && !named.iter().any(|item| is_back(item))
         {
             let outcome = describe_outcome(first);
             let reason = outcome.trim_start_matches("skip: ");
             bail!("cannot restore {entry}: {reason}");
         }
     }
+    ensure!(report.items.iter().any(is_back), "nothing was restored");
     Ok(())
 }
 
-/// Whether the project does not get an item, although nobody has left it out.
-fn is_refused(outcome: ItemRestoreOutcome) -> bool {
-    match outcome {
+/// Whether the project has an item after the restore.
+fn is_back(item: &DeletedItem) -> bool {
+    match item.outcome {
         ItemRestoreOutcome::Restorable
         | ItemRestoreOutcome::Restored
-        | ItemRestoreOutcome::Exists
-        | ItemRestoreOutcome::LeftOut => false,
-        ItemRestoreOutcome::DeletedAgain
+        | ItemRestoreOutcome::Exists => true,
+        ItemRestoreOutcome::LeftOut
+        | ItemRestoreOutcome::DeletedAgain
         | ItemRestoreOutcome::Expired
         | ItemRestoreOutcome::Dependent
         | ItemRestoreOutcome::NotDeleted
-        | ItemRestoreOutcome::Lacking => true,
+        | ItemRestoreOutcome::Lacking => false,
     }
 }
 

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use izar_admin_types::routes::{AllowProviderRequest, ProviderView};
 use izar_client::admin::percent_encode;
 
+use crate::consent::{ConsentArgs, Loss};
 use crate::{GlobalArgs, show};
 
 #[derive(Debug, Subcommand)]
@@ -30,6 +31,8 @@ pub enum ProvidersCommand {
         /// hides them; by default it gets placeholders
         #[arg(long)]
         real_numbers: bool,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Withdraw a project's permission; answers that have begun still finish
     Deny {
@@ -63,11 +66,16 @@ pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> any
             project,
             documents,
             real_numbers,
+            consent,
         } => {
             let request = AllowProviderRequest {
                 documents,
                 real_numbers,
             };
+            let providers: Vec<ProviderView> = globals.admin().get("/v1/providers").await?;
+            if let Some(loss) = loss_by_omission(&providers, &provider, &project, &request) {
+                consent.require(loss, globals.json).await?;
+            }
             let path = path(&provider, &project);
             globals.admin().put(&path, &request).await?
         }
@@ -78,6 +86,33 @@ pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> any
     show::print(globals.json, &providers, |providers| {
         let rows: Vec<_> = providers.iter().map(provider_row).collect();
         show::table(&["PROVIDER", "URL", "MODELS", "PROJECTS"], &rows)
+    })
+}
+
+/// What a new permission takes away. Keeping an option that was left out would let texts leave against the user's will.
+fn loss_by_omission(
+    providers: &[ProviderView],
+    provider: &str,
+    project: &str,
+    request: &AllowProviderRequest,
+) -> Option<Loss> {
+    let permissions = &providers.iter().find(|one| one.name == provider)?.projects;
+    let old = permissions
+        .iter()
+        .find(|one| one.project.as_str() == project)?;
+    let options = [
+        ("--documents", old.documents && !request.documents),
+        ("--real-numbers", old.real_numbers && !request.real_numbers),
+    ];
+    let withdrawn: Vec<_> = options
+        .into_iter()
+        .filter_map(|(flag, is_withdrawn)| is_withdrawn.then_some(flag))
+        .collect();
+    (!withdrawn.is_empty()).then(|| {
+        Loss::new(format!(
+            "withdraws {} from project {project} at {provider}; to keep an option, repeat it",
+            withdrawn.join(" and ")
+        ))
     })
 }
 

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, ensure};
 use clap::Subcommand;
+use izar_admin_types::DeploymentList;
 use izar_admin_types::routes::{RouteTarget, RouteView, SetRouteRequest, SetWeights};
-use izar_client::admin::percent_encode;
+use izar_client::admin::{AdminClient, percent_encode};
 use izar_common::id::DeploymentId;
 
+use crate::consent::ConsentArgs;
+use crate::models::dependents::require_consent_for_alias;
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, show};
 
@@ -15,19 +18,24 @@ use crate::{GlobalArgs, show};
 pub enum RoutesCommand {
     /// List routes and aliases, with this site's traffic of the last ten minutes
     List,
-    /// Create a route, or replace a route or an alias as a whole
+    /// Create a route, or give a route or an alias new targets; options that are not given stay unchanged
     Set {
         /// The name that clients send as the model
         name: String,
         /// Deployments or hosted models with their weights, such as `prod=90 next=10`, or one model without a weight
         #[arg(required = true)]
         targets: Vec<String>,
-        /// A model that takes the requests which a target cannot; repeat it for more
+        /// A model that takes the requests which a target cannot; repeatable, replaces earlier ones
         #[arg(long, value_name = "MODEL", value_delimiter = ',')]
         fallback: Vec<DeploymentId>,
-        /// Cut conversations and texts that are too long, instead of refusing them; without it, the route keeps its setting
+        /// Remove all fall-backs
+        #[arg(long, conflicts_with = "fallback")]
+        no_fallback: bool,
+        /// Cut conversations and texts that are too long, instead of refusing them
         #[arg(long, value_name = "BOOL")]
         truncate_inputs: Option<bool>,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Change the weights of some targets, and keep the rest of the route
     Weights {
@@ -41,6 +49,8 @@ pub enum RoutesCommand {
     Remove {
         /// Name of the route
         name: String,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
 }
 
@@ -54,7 +64,8 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
                 .await?;
             return show::print(globals.json, &routes, |routes| format_routes(routes));
         }
-        RoutesCommand::Remove { name } => {
+        RoutesCommand::Remove { name, consent } => {
+            require_consent_for_alias(&name, "removes", consent, globals).await?;
             let removed: RouteView = globals.admin().delete(&path(&name)).await?;
             return show::print(globals.json, &removed, |_| {
                 format!("removed route {name}\n")
@@ -64,7 +75,9 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
             name,
             targets,
             fallback,
+            no_fallback,
             truncate_inputs,
+            consent,
         } => {
             check_name_is_no_target(&name)?;
             let targets = match &targets[..] {
@@ -76,13 +89,16 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
             };
             let request = SetRouteRequest {
                 targets,
-                fallbacks: fallback,
+                fallbacks: (no_fallback || !fallback.is_empty()).then_some(fallback),
                 hosted: None,
                 truncate_inputs,
             };
-            let routes_before = ResourceKind::ROUTE.list(&globals.admin()).await;
+            let routes_before = ResourceKind::ROUTE.read(&globals.admin()).await?;
+            if let Some(loss) = routes_before.loss_by_typo(&name) {
+                consent.require(loss, globals.json).await?;
+            }
+            require_consent_for_alias(&name, "replaces", consent, globals).await?;
             let route: RouteView = globals.admin().put(&path(&name), &request).await?;
-            routes_before.warn_if_similar(&name);
             let outcome = routes_before.describe_outcome(&name, &route);
             (route, outcome)
         }
@@ -163,15 +179,45 @@ fn format_routes(routes: &[RouteView]) -> String {
     }
     let truncating = routes.iter().filter(|route| route.truncate_inputs);
     let notes: String = truncating
-        .map(|route| describe_truncation(route.name.as_str(), true))
+        .map(|route| describe_cutting(route.name.as_str()))
         .collect();
     show::table(&ROUTE_TABLE_HEADERS, &rows) + &notes
 }
 
-/// Says what `--truncate-inputs` means for a route or a deployment.
-pub fn describe_truncation(name: &str, truncates: bool) -> String {
-    let outcome = if truncates { "cut" } else { "refused" };
-    format!("texts that are too long for {name} are {outcome}\n")
+/// Says what a new value of `--truncate-inputs` means for a route or a deployment. A route that does not truncate
+/// leaves that to the setting of each of its deployments.
+pub async fn describe_truncation(
+    admin: &AdminClient,
+    name: &str,
+    truncates: bool,
+) -> anyhow::Result<String> {
+    if truncates {
+        return Ok(describe_cutting(name));
+    }
+    let routes: Vec<RouteView> = admin.get("/v1/routes").await?;
+    let list: DeploymentList = admin.get("/v1/deployments").await?;
+    let route = routes.iter().find(|route| route.name.as_str() == name);
+    let is_reached = |model: &DeploymentId| {
+        route.is_some_and(|route| {
+            let mut targets = route.targets.iter();
+            route.fallbacks.contains(model) || targets.any(|target| target.deployment == *model)
+        })
+    };
+    let cutting: Vec<_> = (list.deployments.iter())
+        .filter(|it| it.options.truncate_inputs == Some(true) && is_reached(&it.name))
+        .map(|it| it.name.as_str())
+        .collect();
+    if cutting.is_empty() {
+        return Ok(format!("texts that are too long for {name} are refused\n"));
+    }
+    let cutting = cutting.join(", ");
+    Ok(format!(
+        "texts that are too long for {name} are still cut by {cutting}; to refuse them, turn --truncate-inputs off there too\n"
+    ))
+}
+
+fn describe_cutting(name: &str) -> String {
+    format!("texts that are too long for {name} are cut\n")
 }
 
 const ROUTE_TABLE_HEADERS: [&str; 8] = [

@@ -17,6 +17,7 @@ use izar_common::id::SiteId;
 use serde_json::{Value, json};
 
 use crate::{GlobalArgs, show};
+pub use standing::require_revoked_everywhere;
 
 #[derive(Debug, Args)]
 pub struct SitesArgs {

@@ -1,5 +1,7 @@
 //! `izar tenants` and `izar projects`: who keys belong to, and the settings of their requests.
 
+mod intent;
+
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
@@ -20,6 +22,7 @@ use crate::consent::{ConsentArgs, Recoverable};
 use crate::duration::{MS_PER_HOUR, parse_units};
 use crate::names::ResourceKind;
 use crate::{GlobalArgs, erase, policy, project_restore, show};
+use intent::Intent;
 
 /// The values of `--replicated`, in the order of `PartnerReplicationMode`.
 const REPLICATION_MODE_NAMES: [&str; 3] = ["async", "available", "strict"];
@@ -37,7 +40,7 @@ pub struct TenantArgs {
     /// for a new tenant]
     #[arg(long)]
     weight: Option<u32>,
-    /// Time zone in which daily quotas reset, such as Asia/Shanghai [default: UTC]
+    /// Time zone in which its days and months begin, such as Asia/Shanghai [default: UTC]
     #[arg(long)]
     time_zone: Option<String>,
     /// Hours to keep a conversation after its last turn, or a duration such as 30d [default: 24]
@@ -61,13 +64,18 @@ pub struct TenantArgs {
     /// the same prompt [default: false]
     #[arg(long, value_name = "BOOL")]
     share_prefix_cache: Option<bool>,
+    /// Prompt and answer tokens per calendar month, for all its projects together, or `unlimited`
+    #[arg(long, value_name = "N", value_parser = policy::parse_limit)]
+    tokens_per_month: Option<Value>,
+    #[command(flatten)]
+    consent: ConsentArgs,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum TenantsCommand {
     /// Create a tenant, or change it; options that are not given stay unchanged
     Set(TenantArgs),
-    /// Like `set`, but warn if the tenant exists already
+    /// Create a tenant; changing one that exists needs --yes
     Create(TenantArgs),
     /// Remove a tenant that has no projects; its usage and audit records stay, and `set` brings it back
     Remove {
@@ -135,6 +143,11 @@ pub struct ProjectArgs {
     /// Keep its requests and answers in the audit trail, encrypted [default: false]
     #[arg(long)]
     audit_texts: Option<bool>,
+    /// Prompt and answer tokens per calendar month, for all its keys together, or `unlimited`
+    #[arg(long, value_name = "N", value_parser = policy::parse_limit, help_heading = "Scopes and quotas")]
+    tokens_per_month: Option<Value>,
+    #[command(flatten)]
+    consent: ConsentArgs,
     #[command(flatten)]
     policy: Box<policy::AccessPolicyArgs>,
 }
@@ -143,7 +156,7 @@ pub struct ProjectArgs {
 pub enum ProjectsCommand {
     /// Create a project, or change it; options that are not given stay unchanged
     Set(ProjectArgs),
-    /// Like `set`, but warn if the project exists already
+    /// Create a project; changing one that exists needs --yes
     Create(ProjectArgs),
     /// Remove a project that has no data and only revoked keys; its usage and audit records stay, and `set` brings it back
     Remove {
@@ -198,9 +211,18 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
             let id = &tenant.named.settings.id;
             text += &format!("the projects of tenant {id} share one prefix cache\n");
         }
+        for TenantView { named, .. } in tenants {
+            if let Some(tokens) = named.tokens_per_month {
+                let id = &named.settings.id;
+                text += &format!("tenant {id} may use {tokens} tokens/month\n");
+            }
+        }
         text
     };
-    let is_create = matches!(command, TenantsCommand::Create(_));
+    let intent = match command {
+        TenantsCommand::Create(_) => Intent::Create,
+        _ => Intent::CreateOrChange,
+    };
     match command {
         TenantsCommand::Set(args) | TenantsCommand::Create(args) => {
             let TenantArgs {
@@ -214,23 +236,24 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
                 replicated,
                 kms_key,
                 share_prefix_cache,
+                tokens_per_month,
+                consent,
             } = args;
             let body = json!({
                 "weight": weight, "time_zone": time_zone,
                 "context_hours": context_hours, "context_mib": context_mib, "storage": storage,
                 "replicated": replicated, "kms_key": kms_key,
             });
-            let mut body = with_display_name(body, display_name);
+            let mut body = with_optional_fields(body, display_name, tokens_per_month);
             if let Some(is_shared) = share_prefix_cache {
                 body["share_prefix_cache"] = is_shared.into();
             }
             let path = format!("/v1/tenants/{}", percent_encode(&name));
-            let tenants_before = ResourceKind::TENANT.list(&globals.admin()).await;
+            let tenants_before = ResourceKind::TENANT.read(&globals.admin()).await?;
+            intent
+                .check(&name, &body, &tenants_before, consent, globals.json)
+                .await?;
             let tenant: TenantView = globals.admin().put(&path, &body).await?;
-            tenants_before.warn_if_similar(&name);
-            if is_create {
-                tenants_before.warn_if_exists(&name);
-            }
             show::print(globals.json, &tenant, |t| {
                 tenants_before.describe_outcome(&name, t) + &table(std::slice::from_ref(t))
             })
@@ -256,10 +279,17 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
     }
 }
 
-/// Adds the display name to a request, if one is given.
-fn with_display_name(mut body: Value, name: Option<String>) -> Value {
-    if let Some(name) = name {
+/// Adds the fields that must be left out of a request unless they are given.
+fn with_optional_fields(
+    mut body: Value,
+    display_name: Option<String>,
+    tokens_per_month: Option<Value>,
+) -> Value {
+    if let Some(name) = display_name {
         body["display_name"] = name.into();
+    }
+    if let Some(tokens) = tokens_per_month {
+        body["tokens_per_month"] = tokens;
     }
     body
 }
@@ -351,7 +381,7 @@ fn project_row(named: &WithDisplayName<Project>) -> Vec<String> {
             "digests"
         }
         .to_owned(),
-        policy::summary(&project.policy),
+        policy::summary(&project.policy, named.tokens_per_month),
         named.display_name.clone().unwrap_or_default(),
     ]
 }
@@ -369,7 +399,10 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
         "LIMITS",
         "DISPLAY NAME",
     ];
-    let is_create = matches!(command, ProjectsCommand::Create(_));
+    let intent = match command {
+        ProjectsCommand::Create(_) => Intent::Create,
+        _ => Intent::CreateOrChange,
+    };
     match command {
         ProjectsCommand::Set(args) | ProjectsCommand::Create(args) => {
             let ProjectArgs {
@@ -382,6 +415,8 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
                 replicated,
                 cache,
                 audit_texts,
+                tokens_per_month,
+                consent,
                 policy,
             } = args;
             let is_known_class = |class: &String| {
@@ -400,14 +435,13 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
                 "tenant": tenant, "class": class, "deadline_ms": deadline_ms, "available": available,
                 "policy": policy.into_changes(), "replicated": replicated, "cache": cache, "audit_texts": audit_texts,
             });
-            let body = with_display_name(body, display_name);
+            let body = with_optional_fields(body, display_name, tokens_per_month);
             let path = format!("/v1/projects/{}", percent_encode(&name));
-            let projects_before = ResourceKind::PROJECT.list(&globals.admin()).await;
+            let projects_before = ResourceKind::PROJECT.read(&globals.admin()).await?;
+            intent
+                .check(&name, &body, &projects_before, consent, globals.json)
+                .await?;
             let project: WithDisplayName<Project> = globals.admin().put(&path, &body).await?;
-            projects_before.warn_if_similar(&name);
-            if is_create {
-                projects_before.warn_if_exists(&name);
-            }
             policy::warn_about_scopes(
                 &project.settings.policy,
                 &format!("project {name}"),

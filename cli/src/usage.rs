@@ -5,14 +5,14 @@ mod bill;
 use clap::{Args, Subcommand};
 use izar_admin_types::storage::ErasureProgress;
 use izar_admin_types::{
-    ApiKeyList, ConversationListEntry, ConversationListPage, DailyQuotaUsage, QuotaList,
+    ApiKeyList, ConversationListEntry, ConversationListPage, ProjectList, QuotaList, QuotaUsage,
     UsageReport, access_key,
 };
 use izar_client::admin::percent_encode;
 use serde_json::json;
 
 use crate::consent::{ConsentArgs, Recoverable};
-use crate::names::warn_if_unknown;
+use crate::names::require_known;
 use crate::{GlobalArgs, end_users, erase, period, show};
 
 #[derive(Debug, Args)]
@@ -38,8 +38,8 @@ pub struct UsageArgs {
     /// Add up the days of each month
     #[arg(long)]
     monthly: bool,
-    /// Show how much of each daily quota is used today
-    #[arg(long, conflicts_with_all = ["tenant", "key", "model", "from", "to", "monthly", "csv"])]
+    /// Show how much of each quota is used today or this month
+    #[arg(long, conflicts_with_all = ["key", "model", "from", "to", "monthly", "csv"])]
     quotas: bool,
     /// Print CSV for a spreadsheet, with tenants, display names and the notes of keys
     #[arg(long)]
@@ -91,9 +91,9 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
     if args.quotas {
         return show_quotas(args, globals).await;
     }
-    let from = args.from.map(period::first_day);
-    let to = args.to.map(period::last_day);
-    period::warn_if_empty(&from, &to, true);
+    let from = args.from.map(period::first_day).transpose()?;
+    let to = args.to.map(period::last_day).transpose()?;
+    period::check(&from, &to, true)?;
     let by = args.monthly.then(|| "month".to_owned());
     let query = query_string(&[
         ("project", args.project.clone()),
@@ -113,7 +113,7 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
                 .get(project.as_str())
                 .filter(|owner| *owner != tenant)
         {
-            eprintln!("warning: project {project} belongs to tenant {owner}");
+            anyhow::bail!("project {project} belongs to tenant {owner}");
         }
         usage.retain(|line| line.tenant.as_ref().is_some_and(|id| id.as_str() == tenant));
     }
@@ -129,7 +129,7 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
             ("key", args.key),
             ("model", args.model),
         ] {
-            warn_if_unknown(kind, name.as_deref(), globals).await;
+            require_known(kind, name.as_deref(), globals).await?;
         }
     }
     for gap in &report.incomplete {
@@ -153,7 +153,7 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
 }
 
 async fn show_quotas(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
-    const QUOTA_TABLE_HEADERS: [&str; 7] = [
+    const QUOTA_TABLE_HEADERS: [&str; 9] = [
         "PROJECT",
         "KEY",
         "UNIT",
@@ -161,29 +161,48 @@ async fn show_quotas(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<()
         "LIMIT",
         "PERCENT",
         "RESETS (UTC)",
+        "PERIOD",
+        "TENANT",
     ];
     let mut quota_list: QuotaList = globals
         .admin()
         .get(&globals.listing_path("/v1/quotas"))
         .await?;
+    for (kind, name) in [("project", &args.project), ("tenant", &args.tenant)] {
+        require_known(kind, name.as_deref(), globals).await?;
+    }
+    let mut tenant = args.tenant;
     if let Some(project) = &args.project {
-        quota_list
-            .quotas
-            .retain(|quota| quota.project.as_str() == project);
+        // Its tenant's budget applies to it, too.
+        let ProjectList { projects } = globals
+            .admin()
+            .get(&globals.listing_path("/v1/projects"))
+            .await?;
+        let mut all = projects.into_iter().map(|view| view.settings);
+        let owner = all
+            .find(|one| one.id.as_str() == project)
+            .map(|one| one.tenant.to_string());
+        tenant = tenant.or(owner);
     }
-    if quota_list.quotas.is_empty() {
-        warn_if_unknown("project", args.project.as_deref(), globals).await;
-    }
-    let row = |quota: &DailyQuotaUsage| {
+    quota_list.quotas.retain(|quota| {
+        let is_other = |id: Option<&str>, wanted: &Option<String>| {
+            id.is_some() && wanted.is_some() && id != wanted.as_deref()
+        };
+        !is_other(quota.project.as_ref().map(|id| id.as_str()), &args.project)
+            && !is_other(quota.tenant.as_ref().map(|id| id.as_str()), &tenant)
+    });
+    let row = |quota: &QuotaUsage| {
         let percent = quota.used.saturating_mul(100).checked_div(quota.limit);
         vec![
-            quota.project.to_string(),
+            show::or_dash(quota.project.as_ref()),
             show::or_dash(quota.key.as_ref()),
             quota.unit.clone(),
             quota.used.to_string(),
             quota.limit.to_string(),
             percent.unwrap_or(100).to_string(),
             show::time(quota.resets_ms),
+            quota.period.clone(),
+            show::or_dash(quota.tenant.as_ref()),
         ]
     };
     let rows: Vec<_> = quota_list.quotas.iter().map(row).collect();

@@ -53,6 +53,7 @@ export const REFUSALS = {
   "use one line of at most {0} characters, without control characters":
     "只能填写一行，最多 {0} 个字符，且不能包含控制字符",
   "use 1 to {0} entries": "请填写 1 至 {0} 项",
+  "{0} would allow all of {1}; write that, or correct the prefix length": "{0} 会放行整个 {1}。请直接填写该网段，或更正前缀长度",
   "use 1 to {0}": "应为 1 至 {0}",
   "the length of {0}": "{0} 的长度",
   "control characters are not allowed": "不能包含控制字符",
@@ -283,8 +284,13 @@ export const REFUSALS = {
   "this controller has no receivers; add [alerts.mail.NAME] or [alerts.webhooks.NAME] to its configuration":
     "该控制器没有告警接收方，请在配置中添加 [alerts.mail.NAME] 或 [alerts.webhooks.NAME]",
   "there is no rule {0}; see izar alerts rules": "告警规则 {0} 不存在",
-  "only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with status, actor or another event":
-    "按终端用户、路由、服务商或护栏搜索时，不能同时指定状态码、管理员，或 turn_opened、called、erased 以外的事件",
+  "only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with actor or another event":
+    "按终端用户、路由、服务商或护栏搜索时，不能同时指定管理员，或 turn_opened、called、erased 以外的事件",
+  "no record of a turn has both its status and its user, deployment, route, provider or guard, so these cannot be combined in a list of records":
+    "请求的状态码与终端用户、模型服务、路由、服务商、护栏不在同一条记录中，逐条列出记录时不能同时指定",
+  "after: rows are listed only newest first": "按行列出时只能从新到旧排序，不能使用 after",
+  "the period must begin before it ends": "起始时间必须早于结束时间",
+  "project {0} does not belong to tenant {1}": "项目 {0} 不属于租户 {1}",
   "the texts of {0} have been erased": "请求 {0} 的全文已擦除",
   "{0} is not an HTTP status such as 429, or a class such as 4xx":
     "{0}无效，请填写 429 这样的状态码，或 4xx 这样的范围",

@@ -87,7 +87,7 @@ impl ChatAnswer {
     }
 
     /// Why a finished answer is cut or missing, if it is. `max_tokens` is the user's own limit.
-    pub fn warning(&self, max_tokens: Option<u32>) -> Option<String> {
+    pub fn shortfall(&self, max_tokens: Option<u32>) -> Option<String> {
         let is_blank = self.content.trim().is_empty();
         let only_thought = is_blank && !self.thinking.is_empty();
         match self.metadata["finish_reason"].as_str() {
@@ -111,11 +111,16 @@ impl ChatAnswer {
         }
     }
 
-    fn cause_of_cut(&self, max_tokens: Option<u32>) -> String {
+    /// Whether the user's own limit has ended the answer. The server reports every limit as `length`.
+    pub fn has_reached(&self, max_tokens: Option<u32>) -> bool {
         let generated = self.metadata["usage"]["completion_tokens"].as_u64();
-        // The server reports every limit as `length`. Raising the user's helps only if it was reached.
+        let is_reached = |limit| generated.is_none_or(|tokens| tokens >= u64::from(limit));
+        self.metadata["finish_reason"] == "length" && max_tokens.is_some_and(is_reached)
+    }
+
+    fn cause_of_cut(&self, max_tokens: Option<u32>) -> String {
         match max_tokens {
-            Some(limit) if generated.is_none_or(|tokens| tokens >= u64::from(limit)) => {
+            Some(limit) if self.has_reached(max_tokens) => {
                 format!("it reached --max-tokens {limit}")
             }
             _ => {
@@ -160,7 +165,7 @@ mod tests {
             answer.to_json(),
             json!({"id": "c", "usage": {"completion_tokens": 40}, "content": "Paris"})
         );
-        assert_eq!(answer.warning(Some(40)), None);
+        assert_eq!(answer.shortfall(Some(40)), None);
         assert_eq!(end, ChatStreamEnd::Done);
     }
 
@@ -184,7 +189,7 @@ mod tests {
             (vec![THOUGHT], None, "no answer"),
             (vec![], None, "empty"),
         ] {
-            let warning = read(&events).0.warning(max_tokens).unwrap();
+            let warning = read(&events).0.shortfall(max_tokens).unwrap();
             assert!(warning.contains(expected), "{warning}");
         }
     }

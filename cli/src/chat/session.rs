@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, bail, ensure};
 use http_body_util::BodyExt;
 use hyper::{Method, StatusCode};
 use izar_http::events::EventParser;
@@ -55,7 +55,8 @@ impl ChatSession {
     }
 
     /// Asks a question, and prints the answer until it ends or the user presses Ctrl-C. Both become part of the
-    /// conversation, unless the answer failed or has no text.
+    /// conversation, unless the answer failed or has no text. An answer that is incomplete is an error, unless the
+    /// user's own limit has cut it.
     pub async fn ask(&mut self, question: String) -> anyhow::Result<()> {
         let images: &[Value] = if self.messages.is_empty() {
             &self.settings.images
@@ -81,14 +82,14 @@ impl ChatSession {
         if self.settings.json {
             show::print_json_line(&answer.to_json())?;
         }
-        if is_stopped {
-            eprintln!("the answer was stopped");
-        } else if let Some(warning) = answer.warning(self.settings.max_tokens) {
-            eprintln!("warning: {warning}");
-        }
         if !answer.content.is_empty() {
             let reply = json!({"role": "assistant", "content": answer.content});
             self.messages.extend([question, reply]);
+        }
+        ensure!(!is_stopped, "the answer was stopped");
+        if let Some(shortfall) = answer.shortfall(self.settings.max_tokens) {
+            ensure!(answer.has_reached(self.settings.max_tokens), shortfall);
+            eprintln!("warning: {shortfall}");
         }
         Ok(())
     }

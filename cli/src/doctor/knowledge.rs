@@ -4,14 +4,17 @@ use izar_admin_types::knowledge::{KnowledgeBaseList, KnowledgeBaseView};
 use izar_client::admin::AdminClient;
 
 use super::DoctorFinding;
-use crate::models::knowledge_bases::format_names;
+use crate::models::dependents::format_names;
 
 const CHECK_NAME: &str = "knowledge";
 const KNOWLEDGE_MODEL_MISSING_FIX_HINT: &str = "deploy the earlier weights under that name, or with a key of the project run: izar knowledge reindex ID --model MODEL";
 
 pub async fn run_checks(admin: &AdminClient) -> Vec<DoctorFinding> {
     // A lost quorum has its own finding.
-    let Ok(KnowledgeBaseList { bases, unreadable }) = admin.get("/v1/knowledge").await else {
+    let Ok(KnowledgeBaseList {
+        bases, unreadable, ..
+    }) = admin.get("/v1/knowledge").await
+    else {
         return Vec::new();
     };
     let names_matching = |predicate: fn(&KnowledgeBaseView) -> bool| {

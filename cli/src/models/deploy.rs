@@ -14,10 +14,12 @@ use izar_common::wire::agent::{
 use izar_text::Defaults;
 use serde_json::{Value, json};
 
+use super::dependents::ModelDependents;
 use super::plan::fit::FitSettings;
 use super::planned_pull::{DeployRequest, PlannedPull};
 use super::source::{self, ClusterModel, DeployModelSource};
 use super::{calling, scaling, wait};
+use crate::consent::ConsentArgs;
 use crate::hub::ModelHubArgs;
 use crate::names::{ResourceKind, warn_if_similar};
 use crate::{GlobalArgs, show};
@@ -137,6 +139,8 @@ pub struct DeployArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
+    consent: ConsentArgs,
+    #[command(flatten)]
     hub: ModelHubArgs,
 }
 
@@ -183,7 +187,7 @@ pub async fn run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> 
         !args.model.trim().is_empty(),
         "the model's name is empty; give one from `izar models list`, or OWNER/NAME on a hub"
     );
-    warn_of_repeated_labels(&args.label);
+    check_labels(&args.label)?;
     let admin = globals.admin();
     let source = source::find(&args.model, args.name.as_deref(), &args.hub, &admin).await?;
     let (model, is_pulled) = match source {
@@ -195,7 +199,15 @@ pub async fn run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> 
                     let name = planned.run(args.force, globals).await?;
                     (ClusterModel::named(&name), true)
                 }
-                Err(error) => (missing.take_namesake(error)?, false),
+                Err(error) => {
+                    let (namesake, loss) = missing.find_namesake(error)?;
+                    if args.dry_run {
+                        eprintln!("{}", loss.describe());
+                    } else {
+                        args.consent.require(loss, globals.json).await?;
+                    }
+                    (namesake, false)
+                }
             }
         }
     };
@@ -203,6 +215,7 @@ pub async fn run(args: &DeployArgs, globals: &GlobalArgs) -> anyhow::Result<()> 
     if args.dry_run {
         return dry_run(args, &body, globals).await;
     }
+    require_consent_for_revision(args, &body, globals).await?;
     let result = admin.post("/v1/deployments", &body).await;
     let mut result: DeployResult = result.map_err(|error| with_next_step(error, &args.model))?;
     result.warnings.iter().for_each(|text| print_warning(text));
@@ -253,6 +266,30 @@ async fn dry_run(args: &DeployArgs, body: &Value, globals: &GlobalArgs) -> anyho
     Ok(())
 }
 
+/// Asks for consent if the order gives other files to a deployment that knowledge bases or adapters need.
+async fn require_consent_for_revision(
+    args: &DeployArgs,
+    body: &Value,
+    globals: &GlobalArgs,
+) -> anyhow::Result<()> {
+    let admin = globals.admin();
+    let dependents = ModelDependents::read(&admin).await?;
+    if dependents.is_empty() {
+        return Ok(());
+    }
+    let plan = admin.post("/v1/deployment-plan", body).await;
+    let plan: DeploymentPlan = plan.map_err(|error| with_next_step(error, &args.model))?;
+    let changes = &plan.outcome.changes;
+    if !changes.iter().any(|change| change.setting == "revision") {
+        return Ok(());
+    }
+    let name = plan.outcome.deployment.name.as_str();
+    let effect = format!("replaces the model of deployment {name}");
+    dependents
+        .require_consent(name, effect, args.consent, globals)
+        .await
+}
+
 /// If the controller does not know the model, adds how to get it.
 fn with_next_step(error: anyhow::Error, model: &str) -> anyhow::Error {
     let refusal = error.root_cause().to_string();
@@ -282,14 +319,16 @@ pub fn describe_failed_change(view: &DeploymentView) -> Option<String> {
     ))
 }
 
-fn warn_of_repeated_labels(labels: &[(String, String)]) {
+fn check_labels(labels: &[(String, String)]) -> anyhow::Result<()> {
     for (key, value) in labels {
-        if let Some((_, last)) = labels.iter().rfind(|(other, _)| other == key)
-            && last != value
-        {
-            eprintln!("warning: label {key:?} takes one value; {last:?} replaces {value:?}");
-        }
+        ensure!(
+            labels
+                .iter()
+                .all(|(other, its)| other != key || its == value),
+            "label {key:?} takes one value, but several are given"
+        );
     }
+    Ok(())
 }
 
 /// Warns of a new deployment that may have been meant as a change: its name is mistyped, or was left out.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use izar_admin_types::ModelPruneResult;
 
 use crate::{GlobalArgs, show};
@@ -15,7 +16,12 @@ pub async fn run(globals: &GlobalArgs) -> anyhow::Result<()> {
     let pruned: ModelPruneResult = admin
         .post_with_timeout("/v1/prune", &request, MODEL_PRUNE_TIMEOUT)
         .await?;
-    show::print(globals.json, &pruned, format_prune_result)
+    show::print(globals.json, &pruned, format_prune_result)?;
+    ensure!(
+        !pruned.importing && pruned.agents.iter().all(|agent| agent.problem.is_none()),
+        "not every server was pruned; run this command again later"
+    );
+    Ok(())
 }
 
 fn format_prune_result(pruned: &ModelPruneResult) -> String {

@@ -12,6 +12,7 @@ use izar_hub::{DownloadPlan, HubModelRef, ModelPullOptions};
 
 use super::origins;
 use crate::GlobalArgs;
+use crate::consent::Loss;
 use crate::global_args::env_var;
 use crate::hub::ModelHubArgs;
 use crate::names::{ResourceKind, did_you_mean};
@@ -131,18 +132,18 @@ impl ClusterModel {
 }
 
 impl MissingModel {
-    /// Takes the namesake, with a warning, if only the hub could tell and is unavailable. Otherwise returns `error`.
-    pub fn take_namesake(&self, error: anyhow::Error) -> anyhow::Result<ClusterModel> {
+    /// The namesake and the risk of taking it, if only the hub could tell and is unavailable. Otherwise returns `error`.
+    pub fn find_namesake(&self, error: anyhow::Error) -> anyhow::Result<(ClusterModel, Loss)> {
         let Some(revision) = self.namesake.filter(|_| error.is::<HubUnavailable>()) else {
             return Err(error);
         };
         let reference = &self.reference;
-        eprintln!(
-            "warning: the cluster's model {} is taken for {reference}, but without the hub its owner cannot be checked; if it is another one, import the right one with --name {}, and deploy again",
+        let loss = Loss::new(format!(
+            "takes the cluster's model {} for {reference}, although without the hub its owner cannot be checked; if it is another one, import the right one with --name {}",
             reference.name(),
             reference.cluster_name()
-        );
-        Ok(ClusterModel::pulled_earlier(reference, &revision))
+        ));
+        Ok((ClusterModel::pulled_earlier(reference, &revision), loss))
     }
 
     /// Asks the hub for everything but the weights.

@@ -1,10 +1,12 @@
-//! Lists the existing resources of one kind, so that a command can say whether it created or changed something.
-//!
-//! The listing only shapes messages. It therefore waits for no quorum, and a listing that fails stops no command.
+//! Lists the existing resources of one kind, so that a command can tell whether it creates or changes something.
 
 use izar_client::admin::AdminClient;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use super::similar;
+use crate::consent::Loss;
 
 /// A kind of resource that has names and a listing in the admin API.
 #[derive(Debug, Clone, Copy)]
@@ -44,8 +46,19 @@ impl ResourceKind {
 }
 
 impl ResourceKind {
+    /// The rows for a message. This waits for no quorum, and a failure stops no command.
     pub async fn list(self, admin: &AdminClient) -> FetchedResourceRows {
         let listing = admin.get(&format!("/v1/{}?stale=true", self.path)).await;
+        self.rows_of(listing.ok())
+    }
+
+    /// The current rows, for deciding whether a change needs consent.
+    pub async fn read(self, admin: &AdminClient) -> anyhow::Result<FetchedResourceRows> {
+        let listing = admin.get(&format!("/v1/{}", self.path)).await?;
+        Ok(self.rows_of(Some(listing)))
+    }
+
+    fn rows_of(self, listing: Option<Value>) -> FetchedResourceRows {
         let rows = |mut listing: Value| {
             listing
                 .pointer_mut(self.rows_pointer)?
@@ -54,7 +67,7 @@ impl ResourceKind {
         };
         FetchedResourceRows {
             kind: self,
-            rows: listing.ok().and_then(rows),
+            rows: listing.and_then(rows),
         }
     }
 
@@ -102,6 +115,10 @@ impl FetchedResourceRows {
             .find(|row| self.kind.names(row).any(|row_name| row_name == name))
     }
 
+    pub fn parse<T: DeserializeOwned>(&self, name: &str) -> serde_json::Result<Option<T>> {
+        self.find(name).map(T::deserialize).transpose()
+    }
+
     /// The line that says what a command has done since this listing. `new_row` is the row after the command.
     pub fn describe_outcome(&self, name: &str, new_row: &impl Serialize) -> String {
         let noun = self.kind.noun;
@@ -124,13 +141,13 @@ impl FetchedResourceRows {
         }
     }
 
-    /// Warns if `create` was given a name that existed already.
-    pub fn warn_if_exists(&self, name: &str) {
-        if self.find(name).is_some() {
-            let noun = self.kind.noun;
-            eprintln!(
-                "warning: {noun} {name} exists already; the given options were applied to it"
-            );
-        }
+    /// What is at stake if a command that also changes things is given a new name that is close to a listed one.
+    pub fn loss_by_typo(&self, name: &str) -> Option<Loss> {
+        let meant = similar::meant_for_new(name, self.names());
+        let meant = meant.filter(|_| self.find(name).is_none())?;
+        let noun = self.kind.noun;
+        Some(Loss::new(format!(
+            "creates {noun} {name}, and does not change {noun} {meant}"
+        )))
     }
 }

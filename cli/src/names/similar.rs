@@ -10,10 +10,20 @@ pub fn did_you_mean<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> St
     closest_name(typed, names).map_or_else(String::new, |name| format!("; did you mean {name}?"))
 }
 
-/// Like [`did_you_mean`], for a name that was just created. `ward2` beside `ward1` is no typo.
+/// Like [`did_you_mean`], for a name that was just created.
 pub fn did_you_mean_for_new<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> String {
-    let stem = |name: &str| name.replace(|c: char| c.is_ascii_digit(), "");
-    did_you_mean(typed, names.filter(|name| stem(name) != stem(typed)))
+    did_you_mean(typed, meant_for_new(typed, names).into_iter())
+}
+
+/// The name that a new one may be a typo of. Neither `ward2` beside `ward1` nor `ward-b` beside `ward-a` is one.
+pub fn meant_for_new<'a>(typed: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let stem = |name: &str| -> Vec<String> {
+        name.split(|c: char| c.is_ascii_digit() || c.is_ascii_punctuation())
+            .filter(|word| word.chars().count() >= MIN_CHARS_FOR_ONE_TYPO)
+            .map(str::to_owned)
+            .collect()
+    };
+    closest_name(typed, names.filter(|name| stem(name) != stem(typed)))
 }
 
 /// A typo is a wrong, missing or additional character, or two swapped ones. Case does not count.
@@ -63,7 +73,12 @@ mod tests {
 
     #[test]
     fn a_new_name_may_differ_in_its_number() {
-        let hints = ["ward2", "wrad1"].map(|typed| did_you_mean_for_new(typed, NAMES.into_iter()));
-        assert_eq!(hints, ["", "; did you mean ward1?"]);
+        let hints =
+            ["ward2", "wardb", "wrad1"].map(|typed| did_you_mean_for_new(typed, NAMES.into_iter()));
+        assert_eq!(
+            hints,
+            ["", "; did you mean ward1?", "; did you mean ward1?"]
+        );
+        assert_eq!(meant_for_new("ward-b", ["ward-a"].into_iter()), None);
     }
 }

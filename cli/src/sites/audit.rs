@@ -91,9 +91,10 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
         .into_values()
         .map(SiteAuditTrailVerifier::finish)
         .collect::<Result<_, _>>()?;
-    if trails.is_empty() {
-        eprintln!("warning: no record lies between --first and --last, so nothing was checked");
-    }
+    ensure!(
+        !trails.is_empty(),
+        "no record lies between --first and --last, so nothing was checked"
+    );
     show::print(
         globals.json,
         &json!({"trails": trails, "conflicts": conflicts, "missing": missing}),

@@ -15,6 +15,7 @@ use izar_common::id::SiteId;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use crate::consent::{ConsentArgs, Loss};
 use crate::{GlobalArgs, show};
 
 const LEAVE_ROUTE: &str = "/v1/sites/leave";
@@ -40,9 +41,8 @@ pub struct SiteLeaveArgs {
 pub struct SiteRetireArgs {
     /// Name of the other site
     site: SiteId,
-    /// Confirm that the site may never return
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: ConsentArgs,
 }
 
 pub async fn leave(args: SiteLeaveArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
@@ -111,11 +111,12 @@ pub async fn declare_lost(site: SiteId, globals: &GlobalArgs) -> anyhow::Result<
 
 pub async fn retire(args: SiteRetireArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
     let site = args.site;
-    ensure!(
-        args.yes,
-        "site {site} could never return, not even from a backup, and what only it has stored would be lost; \
-         to retire it, add --yes"
+    let effect = format!(
+        "retires site {site}: it can never return, not even from a backup, and what only it has stored is lost"
     );
+    args.consent
+        .require(Loss::new(effect), globals.json)
+        .await?;
     let path = format!("/v1/sites/{site}/retire");
     let retired: RetireSiteResponse = globals.admin().post(&path, &json!({})).await?;
     show::print(globals.json, &retired, |retired| {
@@ -125,6 +126,22 @@ pub async fn retire(args: SiteRetireArgs, globals: &GlobalArgs) -> anyhow::Resul
             describe_recovery_point(&site, retired.recovery_point)
         )
     })
+}
+
+/// Fails if a revocation is pending at the other site, unless that site is declared to be switched off.
+pub async fn require_revoked_everywhere(
+    pending_at: Option<&SiteId>,
+    admin: &AdminClient,
+) -> anyhow::Result<()> {
+    let Some(site) = pending_at else {
+        return Ok(());
+    };
+    let overview: anyhow::Result<SitesOverview> = admin.get("/v1/sites").await;
+    ensure!(
+        overview.is_ok_and(|sites| sites.standing.standing == Some(PartnerStanding::Lost)),
+        "site {site} has not confirmed the revocation, so what you revoked may still work there until it does; see: izar sites"
+    );
+    Ok(())
 }
 
 /// The lines for `izar sites`. `partner` is the other site, and whether it is connected.

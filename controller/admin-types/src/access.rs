@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use izar_common::id::ApiKeyId;
+use izar_common::id::{ApiKeyId, SiteId};
 use izar_common::tls::Revocation;
 pub use izar_state::access::keys::AdminRole;
 use schemars::JsonSchema;
@@ -29,6 +29,15 @@ pub struct DutySeparationStatus {
 pub struct Revoke {
     /// The node's newest certificate, in PEM. All older ones are revoked.
     pub newest: String,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct CertificateRevocationResult {
+    #[serde(flatten)]
+    pub revocation: Revocation,
+    /// The other site, if it may still accept these certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_at: Option<SiteId>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -21,18 +21,18 @@ pub struct ProjectGuard {
     pub fails_open: bool,
 }
 
-/// `PUT /v1/guards/{project}`.
+/// `PUT /v1/guards/{project}`. Missing options stay unchanged, or are off for a new guard.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PutGuard {
     /// A name from `[guards.NAME]` in the controllers' settings.
     pub service: String,
     /// Answers are held until the guard has judged them.
-    #[serde(default)]
-    pub checks_answers: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checks_answers: Option<bool>,
     /// Requests pass while the guard gives no verdict.
-    #[serde(default)]
-    pub fails_open: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fails_open: Option<bool>,
 }
 
 /// `POST /v1/guard-test`.

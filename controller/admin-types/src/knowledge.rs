@@ -1,4 +1,4 @@
-//! `GET /v1/knowledge`: what each knowledge base needs. The names of the bases are left out, because they are their
+//! `GET /v1/knowledge`: what each knowledge base and adapter needs. The names of the bases are left out, because they are their
 //! projects' data.
 
 use izar_common::id::{DeploymentId, Hash, ProjectId};
@@ -10,6 +10,17 @@ pub struct KnowledgeBaseList {
     pub bases: Vec<KnowledgeBaseView>,
     /// The projects with a base whose settings cannot be read now, such as while their KMS is down.
     pub unreadable: Vec<ProjectId>,
+    #[serde(default)]
+    pub adapters: Vec<AdapterModelView>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct AdapterModelView {
+    pub project: ProjectId,
+    /// The end of its name.
+    pub id: String,
+    /// The deployment that it was made for.
+    pub model: DeploymentId,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

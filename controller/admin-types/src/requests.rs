@@ -124,6 +124,9 @@ pub struct TurnList {
     /// Set if a search ran out of time: turns before this moment may be missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub searched_since_ms: Option<u64>,
+    /// Whether the limit has left out older turns.
+    #[serde(default)]
+    pub truncated: bool,
 }
 
 impl TurnView {

@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields, default)]
 pub struct SetRouteRequest {
     pub targets: Vec<RouteTarget>,
-    pub fallbacks: Vec<DeploymentId>,
+    /// If they are missing, the route keeps its fall-backs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fallbacks: Option<Vec<DeploymentId>>,
     /// A hosted model, as `provider/model`. It is tried last. Targets and fall-backs may be hosted too.
     pub hosted: Option<DeploymentId>,
     /// Cut conversations and texts that are too long, instead of refusing them. If it is missing, the route keeps its setting.

@@ -143,6 +143,13 @@ pub struct LegalHold {
     pub since_ms: u64,
 }
 
+impl LegalHold {
+    /// Whether this hold is for the same case as `old`, and keeps at least its records.
+    pub fn extends(&self, old: &Self) -> bool {
+        self.reason == old.reason && self.since_ms <= old.since_ms
+    }
+}
+
 impl AuditCommand {
     /// The feature level that knows it.
     pub(crate) fn level(&self) -> u16 {

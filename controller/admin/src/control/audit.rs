@@ -6,12 +6,14 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use izar_admin_types::audit::proof::AuditProofBundle;
+use izar_admin_types::audit::rows::{AuditRowKind, AuditRowPage};
 use izar_admin_types::audit::{
     AuditSearchEntry, AuditSearchPage, AuditedTurnTexts, LegalHoldList, MAX_AUDIT_PAGE_RECORDS,
 };
+use izar_cluster::audit::export::AuditExportFilter;
 use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use izar_cluster::audit::users::EndUserNameHash;
-use izar_cluster::audit::{export, proof};
+use izar_cluster::audit::{export, proof, rows};
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, LegalHoldId, TenantId, TurnId};
 use izar_common::tasks::spawn_blocking;
@@ -42,8 +44,13 @@ pub(super) struct AuditRecordsQuery {
     until: Option<String>,
     site: Option<String>,
     event: Option<String>,
+    kind: Option<AuditRowKind>,
+    tenant: Option<String>,
     project: Option<String>,
+    /// The calls with this key, and the changes to it.
     key: Option<String>,
+    /// The requests for this deployment or hosted model, and the changes to a deployment, model or route of this name.
+    deployment: Option<String>,
     /// Only the acts of this administrator: a user's name, or a key's id.
     actor: Option<String>,
     status: Option<String>,
@@ -54,7 +61,8 @@ pub(super) struct AuditRecordsQuery {
     provider: Option<String>,
     /// Only requests of projects that had this guard service.
     guard: Option<String>,
-    /// The position of the last record of the previous page; with `after`, the oldest come first.
+    /// The position of the last record of the previous page; with `after`, the oldest come first. For rows, the
+    /// `next` of the previous page.
     before: Option<AuditTrailPosition>,
     after: Option<AuditTrailPosition>,
     limit: Option<u32>,
@@ -66,6 +74,8 @@ pub(super) struct AuditRecordsQuery {
 pub(super) struct AuditExportQuery {
     since: Option<String>,
     until: Option<String>,
+    tenant: Option<String>,
+    project: Option<String>,
     #[serde(default)]
     stale: bool,
 }
@@ -82,6 +92,9 @@ pub(super) struct AuditDigestQuery {
 pub(super) struct PutHold {
     reason: String,
     since: Option<String>,
+    /// Replace the hold of this name even if it has another reason, or keeps older records.
+    #[serde(default)]
+    replace: bool,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -116,62 +129,53 @@ pub(super) async fn search_page(
     query: AuditRecordsQuery,
     user: Option<EndUserNameHash>,
 ) -> Result<Json<AuditSearchPage>, Error> {
-    let names = [&query.route, &query.provider, &query.guard];
-    if user.is_some() || names.iter().any(|name| name.is_some()) {
-        let has_facts = matches!(
-            query.event.as_deref(),
-            None | Some("turn_opened" | "called" | "erased")
-        );
-        // A search by status would miss every turn, because only its end has one.
-        if !has_facts || query.status.is_some() || query.actor.is_some() {
-            return Err(Error::Invalid("only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with status, actor or another event".into()));
-        }
-    }
-    let limit = check_range(
-        "limit",
-        query.limit.unwrap_or(DEFAULT_AUDIT_PAGE_RECORDS),
-        1,
-        MAX_AUDIT_PAGE_RECORDS,
-    )? as usize;
     let start = match query.after {
         Some(after) => AuditScanStart::After(after),
         None => query
             .before
             .map_or(AuditScanStart::FROM_NEWEST, AuditScanStart::Before),
     };
-    let mut search_query = AuditSearchQuery {
-        since_ms: parse_time_field("since", query.since)?,
-        until_ms: parse_time_field("until", query.until)?,
-        site: query.site,
-        event: query.event,
-        project: query.project,
-        actor: query.actor,
-        // Records name a key pair by its id, not by its access key.
-        key: query
-            .key
-            .map(|key| keys::id_of_access_key(&key).map_or(key, |id| id.to_string())),
-        status: query
-            .status
-            .map(|text| parse_field("status", &text))
-            .transpose()?,
-        request: query
-            .request
-            .as_deref()
-            .map(explain::parse_request_id)
-            .transpose()?,
-        arrived_ms: None,
-        user: None,
-        route: query.route,
-        provider: query.provider,
-        guard: query.guard,
-    };
-    let store_reader = control.audit_reader(query.stale).await?;
+    let limit = page_limit(&query)?;
+    let (store_reader, query) = control.prepare_search(query, user).await?;
+    // A search by status would miss every turn, because only its end has one.
+    let is_by_status = query.status.is_some()
+        || matches!(
+            query.kind,
+            Some(AuditRowKind::Refused | AuditRowKind::Failed)
+        );
+    if is_by_status && (query.has_routing_filter() || query.deployment.is_some()) {
+        return Err(Error::Invalid("no record of a turn has both its status and its user, deployment, route, provider or guard, so these cannot be combined in a list of records".into()));
+    }
     let indexes = control.deps.audit.indexes();
-    // Only after catching up are all master keys known.
-    search_query.user = user.map(|user| control.deps.audit.user_matcher(user));
-    let page = read_blocking(move || {
-        search::find_page(&store_reader, &indexes, &search_query, start, limit)
-    });
+    let page =
+        read_blocking(move || search::find_page(&store_reader, &indexes, &query, start, limit));
+    Ok(Json(page.await?))
+}
+
+pub(super) async fn search_rows(
+    State(control): ControlApiState,
+    query: QueryParams<AuditRecordsQuery>,
+) -> Result<Json<AuditRowPage>, Error> {
+    row_page(&control, parse_query(query)?, None).await
+}
+
+/// Like [`search_page`], with one row for each request and each change.
+pub(super) async fn row_page(
+    control: &ControlApi,
+    query: AuditRecordsQuery,
+    user: Option<EndUserNameHash>,
+) -> Result<Json<AuditRowPage>, Error> {
+    if query.after.is_some() {
+        return Err(Error::Invalid(
+            "after: rows are listed only newest first".into(),
+        ));
+    }
+    let before = query.before.unwrap_or(AuditTrailPosition::END);
+    let limit = page_limit(&query)?;
+    let (store_reader, query) = control.prepare_search(query, user).await?;
+    let indexes = control.deps.audit.indexes();
+    let page =
+        read_blocking(move || rows::find_page(&store_reader, &indexes, &query, before, limit));
     Ok(Json(page.await?))
 }
 
@@ -183,10 +187,21 @@ pub(super) async fn export(
     let AuditExportQuery {
         since,
         until,
+        tenant,
+        project,
         stale,
     } = parse_query(query)?;
-    let since_ms = parse_time_field("since", since)?.unwrap_or(0);
-    let until_ms = parse_time_field("until", until)?.unwrap_or(u64::MAX);
+    let (since_ms, until_ms) = parse_period(since, until)?;
+    let store_reader = control.audit_reader(stale).await?;
+    control
+        .check_owner(&store_reader, tenant.as_deref(), project.as_deref())
+        .await?;
+    let filter = AuditExportFilter {
+        since_ms,
+        until_ms,
+        tenant,
+        project,
+    };
     let audit = control.deps.audit.clone();
     let state = control.deps.raft.state();
     control
@@ -204,7 +219,7 @@ pub(super) async fn export(
                 &store_reader,
                 &audit.indexes(),
                 &site,
-                (since_ms, until_ms),
+                &filter,
                 audit.key(),
                 audit.other_signers(),
                 out,
@@ -308,7 +323,11 @@ pub(super) async fn place_hold(
     Path(name): Path<String>,
     body: UnreadJsonBody<PutHold>,
 ) -> Result<Json<LegalHold>, Error> {
-    let PutHold { reason, since } = read_json(body).await?;
+    let PutHold {
+        reason,
+        since,
+        replace,
+    } = read_json(body).await?;
     check_range(
         "the length of reason",
         reason.len() as u32,
@@ -320,6 +339,13 @@ pub(super) async fn place_hold(
         reason,
         since_ms: parse_time_field("since", since)?.unwrap_or(0),
     };
+    let config = control.linearizable_config().await?;
+    let old = config.legal_holds.get(&hold.name);
+    if !replace && old.is_some_and(|old| !hold.extends(old)) {
+        return Err(Error::Conflict(format!(
+            "legal hold {name} has another reason, or keeps older records; choose another name, or set replace"
+        )));
+    }
     control
         .propose(Command::Audit(AuditCommand::Hold(hold.clone())))
         .await?;
@@ -350,6 +376,96 @@ impl ControlApi {
         })
     }
 
+    /// Checks a search's fields, and returns the trail to search.
+    async fn prepare_search(
+        &self,
+        query: AuditRecordsQuery,
+        user: Option<EndUserNameHash>,
+    ) -> Result<(StoreReader, AuditSearchQuery), Error> {
+        let (since_ms, until_ms) = parse_period(query.since, query.until)?;
+        let status = query.status.map(|text| parse_field("status", &text));
+        let status = status.transpose()?;
+        let request = query.request.as_deref().map(explain::parse_request_id);
+        let request = request.transpose()?;
+        let store_reader = self.audit_reader(query.stale).await?;
+        self.check_owner(
+            &store_reader,
+            query.tenant.as_deref(),
+            query.project.as_deref(),
+        )
+        .await?;
+        let query = AuditSearchQuery {
+            since_ms,
+            until_ms,
+            site: query.site,
+            event: query.event,
+            kind: query.kind,
+            tenant: query.tenant,
+            project: query.project,
+            // Records name a key pair by its id, not by its access key.
+            key: query
+                .key
+                .map(|key| keys::id_of_access_key(&key).map_or(key, |id| id.to_string())),
+            deployment: query.deployment,
+            actor: query.actor,
+            status,
+            requests: request.into_iter().collect(),
+            // Only after catching up are all master keys known.
+            user: user.map(|user| self.deps.audit.user_matcher(user)),
+            route: query.route,
+            provider: query.provider,
+            guard: query.guard,
+            config: Some(self.deps.raft.config().borrow().clone()),
+            ..AuditSearchQuery::default()
+        };
+        let has_facts = matches!(
+            query.event.as_deref(),
+            None | Some("turn_opened" | "called" | "erased")
+        );
+        if query.has_routing_filter() && (!has_facts || query.actor.is_some()) {
+            return Err(Error::Invalid("only turn_opened, called and erased records name a user, route, provider or guard, so these cannot be combined with actor or another event".into()));
+        }
+        Ok((store_reader, query))
+    }
+
+    /// Refuses a tenant or project that never existed, because finding nothing would look like evidence.
+    async fn check_owner(
+        &self,
+        store_reader: &StoreReader,
+        tenant: Option<&str>,
+        project: Option<&str>,
+    ) -> Result<(), Error> {
+        // It keeps those that were removed.
+        let config = self.deps.raft.config().borrow().clone();
+        if let Some(tenant) = tenant.filter(|name| !config.tenants.contains_key(*name)) {
+            return Err(Error::NotFound(format!("there is no tenant {tenant}")));
+        }
+        let Some(project) = project else {
+            return Ok(());
+        };
+        let exists = match (config.projects.get(project), tenant) {
+            (Some(known), Some(tenant)) if known.tenant.as_str() != tenant => {
+                return Err(Error::Invalid(format!(
+                    "project {project} does not belong to tenant {tenant}"
+                )));
+            }
+            (Some(_), _) => true,
+            // A restore may have lost a project whose records have come back.
+            (None, _) => {
+                let store_reader = store_reader.clone();
+                let indexes = self.deps.audit.indexes();
+                let name = project.to_owned();
+                read_blocking(move || {
+                    search::has_records_of_project(&store_reader, &indexes, &name)
+                })
+                .await?
+            }
+        };
+        exists
+            .then_some(())
+            .ok_or_else(|| Error::NotFound(format!("there is no project {project}")))
+    }
+
     /// A request's records, oldest first. Fails if there are none.
     async fn audit_records_of(
         &self,
@@ -357,7 +473,7 @@ impl ControlApi {
         event: Option<&str>,
     ) -> Result<Vec<AuditSearchEntry>, Error> {
         let search_query = AuditSearchQuery {
-            request: Some(request),
+            requests: [request].into(),
             event: event.map(str::to_owned),
             ..AuditSearchQuery::default()
         };
@@ -405,6 +521,29 @@ pub(super) async fn read_blocking<T: Send + 'static>(
     read.map_err(anyhow::Error::from)
         .flatten()
         .map_err(internal_error)
+}
+
+fn page_limit(query: &AuditRecordsQuery) -> Result<usize, Error> {
+    let limit = query.limit.unwrap_or(DEFAULT_AUDIT_PAGE_RECORDS);
+    Ok(check_range("limit", limit, 1, MAX_AUDIT_PAGE_RECORDS)? as usize)
+}
+
+/// Parses the beginning and the end of a period, which must hold some time.
+fn parse_period(
+    since: Option<String>,
+    until: Option<String>,
+) -> Result<(Option<u64>, Option<u64>), Error> {
+    let since_ms = parse_time_field("since", since)?;
+    let until_ms = parse_time_field("until", until)?;
+    if since_ms
+        .zip(until_ms)
+        .is_some_and(|(since, until)| since >= until)
+    {
+        return Err(Error::Invalid(
+            "the period must begin before it ends".into(),
+        ));
+    }
+    Ok((since_ms, until_ms))
 }
 
 fn internal_error(error: anyhow::Error) -> Error {

@@ -37,10 +37,14 @@ pub(super) async fn put(
     let project = parse_project_id(&name)?;
     let request = read_json(body).await?;
     check_service(&control, &request.service)?;
+    let config = control.linearizable_config().await?;
+    let old = config.guard_of(&project);
+    let did_check_answers = old.is_some_and(|old| old.checks_answers);
+    let did_fail_open = old.is_some_and(|old| old.fails_open);
     let guard = ProjectGuardRule {
         service: request.service,
-        checks_answers: request.checks_answers,
-        fails_open: request.fails_open,
+        checks_answers: request.checks_answers.unwrap_or(did_check_answers),
+        fails_open: request.fails_open.unwrap_or(did_fail_open),
     };
     let view = guard_view(&project, &guard);
     let guard = Some(Extensible(guard));

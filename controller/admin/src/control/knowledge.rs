@@ -1,12 +1,12 @@
-//! Lists the knowledge bases with the models that they need.
+//! Lists the knowledge bases and adapters with the models that they need.
 
 use axum::Json;
 use axum::extract::State;
-use izar_admin_types::knowledge::{KnowledgeBaseList, KnowledgeBaseView};
+use izar_admin_types::knowledge::{AdapterModelView, KnowledgeBaseList, KnowledgeBaseView};
 use izar_inference::models::find_deployment;
 use izar_services::knowledge::{self, KnowledgeBase, KnowledgeService};
-use izar_state::ReplicatedConfig;
-use izar_state::items::ProjectItem;
+use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
+use izar_state::{ReplicatedConfig, ReplicatedState};
 
 use super::ControlApiState;
 use super::error::Error;
@@ -28,7 +28,27 @@ pub async fn list(State(control): ControlApiState) -> Result<Json<KnowledgeBaseL
             Err(_) => unreadable.push(project),
         }
     }
-    Ok(Json(KnowledgeBaseList { bases, unreadable }))
+    let state = control.deps.raft.state();
+    Ok(Json(KnowledgeBaseList {
+        bases,
+        unreadable,
+        adapters: state.read(|state| list_adapters(state, &config)),
+    }))
+}
+
+fn list_adapters(state: &ReplicatedState, config: &ReplicatedConfig) -> Vec<AdapterModelView> {
+    let projects = config.projects.keys();
+    projects
+        .flat_map(|project| state.items(project, ItemKindDiscriminant::Adapter, ..))
+        .filter_map(|item| match &item.kind {
+            ItemKind::Adapter { base, .. } => Some(AdapterModelView {
+                project: item.project.clone(),
+                id: item.id.to_string(),
+                model: base.clone(),
+            }),
+            _ => None,
+        })
+        .collect()
 }
 
 async fn describe(

@@ -44,18 +44,22 @@ pub(super) async fn set(
     let name = parse_route_name(&name)?;
     let request = read_json(body).await?;
     let config = control.linearizable_config().await?;
-    let did_truncate = config
-        .routes
-        .get(&name)
-        .is_some_and(|old| old.truncate_inputs);
+    let old = config.routes.get(&name).map(|old| &old.0);
+    let old = old.cloned().unwrap_or_default();
+    let fallbacks = request.fallbacks.unwrap_or_else(|| {
+        // Without other targets, the hosted model is the target.
+        let keeps_hosted = !old.targets.is_empty() && request.hosted.is_none();
+        let hosted = old.hosted.filter(|_| keeps_hosted);
+        old.fallbacks.into_iter().chain(hosted).collect()
+    });
     let targets = request.targets.into_iter();
     let mut route = ModelRoute {
         targets: targets
             .map(|RouteTarget { deployment, weight }| WeightedRouteTarget { deployment, weight })
             .collect(),
-        fallbacks: request.fallbacks,
+        fallbacks,
         hosted: request.hosted,
-        truncate_inputs: request.truncate_inputs.unwrap_or(did_truncate),
+        truncate_inputs: request.truncate_inputs.unwrap_or(old.truncate_inputs),
         ..ModelRoute::default()
     };
     classify_hosted_models(&control, &config, &mut route)

@@ -33,6 +33,16 @@ pub fn apply_patch(policy: &Policy, patch: &AccessPolicyPatch) -> Result<Policy,
             )));
         }
     }
+    // Such a network is usually a typo, as /2 for /24. One that is stored already stays.
+    let mut networks = policy.networks.iter().flatten();
+    if patch.contains_key("networks")
+        && let Some(network) = networks.find(|network| network.trunc() != **network)
+    {
+        return Err(Error::Invalid(format!(
+            "networks: {network} would allow all of {}; write that, or correct the prefix length",
+            network.trunc()
+        )));
+    }
     for name in ["requests_per_second", "burst", "concurrent_requests"] {
         if fields[name]
             .as_u64()
@@ -74,6 +84,8 @@ mod tests {
             ("operations", json!(["dance"])),
             ("models", json!([])),
             ("networks", json!(["192.0.2.0/40"])),
+            ("networks", json!(["192.0.2.0/2"])),
+            ("networks", json!(["192.0.2.0/24", "2001:db8::1/12"])),
             ("requests_per_second", json!(0)),
             ("calls_per_day", json!(-1)),
             ("calls", json!(1)),

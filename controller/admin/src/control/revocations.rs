@@ -2,8 +2,8 @@
 
 use axum::Json;
 use axum::extract::State;
-use izar_admin_types::access::Revoke;
-use izar_common::tls::Revocation;
+use izar_admin_types::access::{CertificateRevocationResult, Revoke};
+use izar_common::id::NodeRole;
 use izar_state::command::Command;
 
 use super::ControlApiState;
@@ -13,7 +13,7 @@ use super::proposals::{UnreadJsonBody, read_json};
 pub async fn revoke(
     State(control): ControlApiState,
     body: UnreadJsonBody<Revoke>,
-) -> Result<Json<Revocation>, Error> {
+) -> Result<Json<CertificateRevocationResult>, Error> {
     let request = read_json(body).await?;
     let revocation = control
         .deps
@@ -24,5 +24,11 @@ pub async fn revoke(
         .propose(Command::RevokeCertificates(revocation.clone()))
         .await?;
     log::info!(role:% = revocation.role, node:% = revocation.node; "revoked the older certificates of a node");
-    Ok(Json(revocation))
+    // Agents never connect to the other site.
+    let is_pending = revocation.role == NodeRole::Controller
+        && control.deps.partner_link.confirm_revocations().await;
+    Ok(Json(CertificateRevocationResult {
+        revocation,
+        pending_at: control.partner_site().ok().filter(|_| is_pending),
+    }))
 }

@@ -128,9 +128,9 @@ pub(super) async fn turns(
     let is_wanted =
         |turn: &TurnRecord| (!query.open || turn.closed.is_none()) && filter.matches(turn);
     let state = control.deps.raft.state();
-    let mut found = state.read(|state| turns_in_state(state, &is_wanted, limit));
+    let mut found = state.read(|state| turns_in_state(state, &is_wanted, limit + 1));
     if is_search && !query.open {
-        let recorded = search_audited_turns(&control, filter, limit, query.stale).await?;
+        let recorded = search_audited_turns(&control, filter, limit + 1, query.stale).await?;
         found.turns.extend(recorded.turns);
         found.searched_since_ms = recorded.searched_since_ms;
     }
@@ -140,6 +140,7 @@ pub(super) async fn turns(
     let rank = |view: &TurnView| (Reverse(view.turn), view.site != local_site);
     found.turns.sort_by_key(rank);
     found.turns.dedup_by_key(|view| rank(view));
+    found.truncated = found.turns.len() > limit;
     found.turns.truncate(limit);
     Ok(Json(found))
 }

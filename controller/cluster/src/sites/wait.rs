@@ -20,7 +20,7 @@ use super::protocol::{PartnerControllerStatus, PartnerRequest};
 use super::{PartnerLinkShared, PartnerSiteLink, propose};
 
 pub(super) const PARTNER_ACK_TIMEOUT: Duration = Duration::from_millis(PARTNER_ACK_TIMEOUT_MS);
-/// How long a turn waits for a partner that answers heartbeats. Its record may queue behind another shipment, and each
+/// How long a change waits for a partner that answers heartbeats. Its record may queue behind another shipment, and each
 /// shipment needs a commit at both sites, which takes seconds on a busy server.
 const SLOW_PARTNER_ACK_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a turn waits without a heartbeat from the partner: as long as a silent connection lasts.
@@ -75,6 +75,12 @@ impl PartnerSiteLink {
             .await
     }
 
+    /// Waits until the partner has this site's revoked certificates. Returns whether they are still pending there.
+    pub async fn confirm_revocations(&self) -> bool {
+        let site = self.raft.state().read(|state| state.site().clone());
+        self.confirm_row(CrossSiteRowId::Revocations(site)).await
+    }
+
     /// Waits until the partner has an item without content. Returns the partner if it is still pending there.
     pub async fn confirm_item(&self, item: &ProjectItem) -> Option<SiteId> {
         let row_id = CrossSiteRowId::Part(item.project.clone(), item.id, 0);
@@ -89,7 +95,13 @@ impl PartnerSiteLink {
         }
         let is_over =
             |state: &ReplicatedState| !state.is_unacknowledged(&row_id) || state.is_partner_lost();
-        let _ = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
+        let deadline = Instant::now() + SLOW_PARTNER_ACK_TIMEOUT;
+        loop {
+            let waited = timeout(PARTNER_ACK_TIMEOUT, wait_until(&self.raft, is_over)).await;
+            if waited.is_ok() || !self.can_reach_partner() || Instant::now() >= deadline {
+                break;
+            }
+        }
         self.raft
             .state()
             .read(|state| state.is_unacknowledged(&row_id))
