@@ -63,7 +63,7 @@ fault '{"cut": true}'
 ask "$A"; ask "$B"
 a projects set bank --replicated strict; ask "$A"
 a keys revoke "$OLD"
-a contexts remove bank --all
+a contexts remove bank --all --yes
 a tenants set default --weight 3; b tenants set default --weight 5
 a sites; a contexts erasures; a doctor; a metrics | grep ^izar_partner
 

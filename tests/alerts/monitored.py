@@ -170,7 +170,7 @@ class Site(Changing):
 
     def confirm_date(self, ahead_s: int, node: str = C1) -> None:
         self.wait("doubt", lambda: not self.admin("clock", node)["confirmed"])
-        self.izar(time.strftime("clock confirm %Y-%m-%dT%H:%M+00:00", time.gmtime(time.time() + ahead_s)), node)
+        self.izar(time.strftime("clock confirm %Y-%m-%dT%H:%M+00:00 --yes", time.gmtime(time.time() + ahead_s)), node)
 
     def restart(self, *nodes: str) -> None:
         self.kill(*nodes)

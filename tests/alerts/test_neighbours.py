@@ -117,4 +117,4 @@ class Neighbours(unittest.TestCase):
 
         with site.repeating(ask, 2), site.proving("IzarGuardDown") as fired:
             fired("names")
-            site.izar("guards remove default")
+            site.izar("guards remove default --yes")

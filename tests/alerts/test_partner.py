@@ -6,7 +6,7 @@ import unittest
 
 import clocks
 
-from monitored import AGENT, C1, STORED, Site
+from monitored import AGENT, C1, STORED, Failure, Site
 
 OTHER, COPY = "b-c1", "copy"
 
@@ -33,7 +33,7 @@ class Partner(unittest.TestCase):
 
         with site.proving("IzarPartnerUnreachable", "IzarPartnerMissesWithdrawals") as fired:
             site.kill(OTHER)
-            site.izar(f"keys revoke {site.key}")
+            self.assertRaisesRegex(Failure, "has not confirmed", site.izar, f"keys revoke {site.key}")
             fired()
             site.start(OTHER)
 

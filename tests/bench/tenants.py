@@ -236,7 +236,7 @@ def measure(cluster: Cluster, name: str, load: str) -> tuple[list[Any], int]:
         finally:
             tenant.is_over.set()
         heavy.result()
-    cluster.admin(f"tenants erase {tenant.name}")
+    cluster.admin(f"tenants erase {tenant.name} --yes")
     until("the work to end", lambda: cluster.charged_mib() == 0)
     until("the purge", lambda: cluster.admin("contexts erasures")["log_purged"])
     return reports, peak_mib

@@ -11,7 +11,8 @@ import openai
 import test_knowledge
 import test_master_key
 import test_objects
-from cluster import ROOT, until
+from cluster import IZAR, ROOT, until
+from consent import assert_needs_consent
 from seaweed import WithSeaweed
 from sites import A, B
 from stores import BUCKET
@@ -24,9 +25,9 @@ class Knowledge(WithSeaweed, test_knowledge.Knowledge):
         file = test_knowledge.add(client, client.vector_stores.create(), ("a.txt", b"quinoa"))
         self.assertTrue(self.objects(file.id))
         # An earlier test has restored the cluster.
-        self.change("objects adopt")
+        self.change("objects adopt --yes")
         for tenant in self.izar("tenants list")["tenants"]:
-            self.change(f"tenants erase {tenant['id']}")
+            self.change(f"tenants erase {tenant['id']} --yes")
         until(lambda: not self.objects() and text_bytes(self.folder / "cluster") == 0)
 
 
@@ -58,7 +59,7 @@ class Faults(WithSeaweed, test_objects.Files):
         self.reconfigure(0, lambda text: text.replace("Faults/local", "Faults/wrong"))
         client.files.delete(file)
         self.unavailable("lacks this site", upload, client)
-        self.assertIn("check objects.url", self.fails("objects adopt"))
+        self.assertIn("check objects.url", self.fails("objects adopt --yes"))
         until(lambda: self.izar("contexts erasures")["log_purged"])
         self.assertEqual((self.izar("contexts erasures")["objects_deleted"], self.objects("/wrong/")), (False, set()))
         self.reconfigure(0, lambda text: text.replace("Faults/wrong", "Faults/local"))
@@ -104,13 +105,14 @@ class Restores(WithSeaweed):
         self.izar(f"tenants restore default {of_tenant}")
         until(lambda: self.izar("objects")["pending_moves"] == 0)
         self.assertEqual((len(self.objects(older)), len(self.objects(shared))), (3, 3))
-        self.izar("tenants erase default")
+        self.izar("tenants erase default --yes")
         until(lambda: self.objects() <= wanted and self.izar("objects")["pending_deletions"] == 1)
         self.assertEqual(self.objects(), wanted)
         self.assertIn("izar objects adopt", self.output("doctor"))
 
         # A newer backup may still need what this one does not know.
-        self.izar("objects adopt")
+        assert_needs_consent([IZAR, "--socket", self.config(0).with_name("admin.sock"), "objects", "adopt"])
+        self.izar("objects adopt --yes")
         until(lambda: self.izar("contexts erasures")["objects_deleted"])
         self.assertEqual((self.objects(shared), len(self.objects(later))), (set(), 3))
 
@@ -123,7 +125,7 @@ class Restores(WithSeaweed):
         self.start()
         self.izar(f"tenants restore default {of_tenant}")
         until(lambda: len(self.objects(kept)) == 6)
-        self.izar("tenants erase default")
+        self.izar("tenants erase default --yes")
         until(lambda: self.izar("contexts erasures")["objects_deleted"])
         self.assertEqual(self.objects(), wanted)
 
@@ -161,7 +163,7 @@ class Sites(WithSeaweed, test_knowledge.Sites):
                 self.s3.delete_object(Bucket=BUCKET, Key=name)
             self.assertEqual(b.files.content(file).read(), LARGE)
         self.assertRaises(openai.InternalServerError, self.openai(at=A).files.content, file)
-        self.izar("objects adopt --lost")
+        self.izar("objects adopt --lost --yes")
         backup = self.izar(f"tenants backup default --to {self.folder}/backups", B)["kept_as"]
         self.change(f"tenants restore default {backup}")
         until(lambda: len(self.objects(file)) == 6)
@@ -181,7 +183,7 @@ class Sites(WithSeaweed, test_knowledge.Sites):
             self.assertRaises(openai.NotFoundError, b.files.retrieve, last)
             self.assertTrue(self.chat(B).is_success)
         until(lambda: self.izar("objects", B)["pending_moves"] == 0 and len(self.objects(last)) == 2, 300)
-        self.change("tenants erase default")
+        self.change("tenants erase default --yes")
         until(lambda: all(self.izar("contexts erasures", at)["objects_deleted"] for at in (A, B)), 300)
         self.assertEqual(self.objects(), set())
 
@@ -235,7 +237,7 @@ class Models(WithSeaweed):
         self.assertGreater(pathlib.Path(backup).stat().st_size, 9 << 20)
         self.izar(f"backup verify {backup} --config {self.config(0)}")
         self.change(f"models undeploy {name}")
-        until(lambda: self.change(f"models remove {name}"))
+        until(lambda: self.change(f"models remove {name} --yes"))
         until(lambda: not self.objects("/models/"))
 
     def test_a_move_continues_after_a_kill_and_another_import_mends_it(self):

@@ -215,7 +215,7 @@ class Imports(WithWideModel):
         name = self.imported(self.adapter(lora_shapes()), "passing")
         self.assertEqual([warns("llama"), warns("wide")], [False, True])
 
-        self.izar("models undeploy passing")
+        self.izar("models undeploy passing --yes")
         listed = {one["id"]: one["parent"] for one in json.loads(self.tune("adapters").stdout)}
         self.assertEqual(listed[name], "passing")
         self.izar("projects set other --tenant default")

@@ -24,7 +24,7 @@ class Adapters(Cluster):
     def deploy(self, folder, name, options=""):
         self.izar(f"models import {folder} --name {name}")
         self.izar(f"models deploy {name} --name {name} --quant f32 --cache-type f32 --cache-mib 32 --wait {options}")
-        self.addCleanup(self.izar, f"models undeploy {name}")
+        self.addCleanup(self.izar, f"models undeploy {name} --yes")
 
     def add(self, folder, model):
         return self.izar(f"tune import {folder} --model {model} --ready-file {self.file}")["id"]

@@ -4,6 +4,8 @@
 """
 
 import collections
+import csv
+import datetime
 import hashlib
 import json
 import os
@@ -36,8 +38,17 @@ class Audited(Projects):
     def export(self, at=0, options=""):
         folder = self.folder / f"export-{random.getrandbits(32)}"
         self.izar(f"audit export --to {folder} {options}", at)
-        self.izar(f"audit verify {folder} --key {self.izar('audit key')['public_key']}")
+        self.izar(self.verify(folder))
         return folder
+
+    def verify(self, path):
+        return f"audit verify {path} --key {self.izar('audit key')['public_key']}"
+
+    def printed(self, words):
+        return subprocess.check_output([IZAR, "--socket", self.config(0).with_name("admin.sock"), *words.split()], text=True)
+
+    def rows(self, options):
+        return list(csv.DictReader(self.printed(f"audit search --csv {options}").lstrip("\ufeff").splitlines()))
 
     def digest(self, content):
         (self.folder / "content").write_bytes(content)
@@ -62,7 +73,8 @@ class Records(Audited):
 
         proof, file = self.izar(f"audit prove {answer.id}"), self.folder / "proof.json"
         file.write_text(json.dumps(proof))
-        self.assertEqual(len(self.izar(f"audit verify {file}")["records"]), 2)
+        self.assertEqual(len(self.izar(self.verify(file))["records"]), 2)
+        self.assertIn("--key", self.fails(f"audit verify {file}"))
         file.write_text(json.dumps(proof).replace("seed=7", "seed=8"))
         self.assertIn("is not what its checkpoint signs", self.fails(f"audit verify {file}"))
 
@@ -89,11 +101,11 @@ class Records(Audited):
         self.assertEqual(subprocess.run(["grep", "-rl", "diagnosis of Ann", self.folder], capture_output=True).stdout, b"")
 
         self.izar("audit hold case-7 --reason subpoena")
-        self.assertIn("legal hold case-7", self.fails(f"tenants erase {self.project}"))
-        self.izar("audit release case-7")
+        self.assertIn("legal hold case-7", self.fails(f"tenants erase {self.project} --yes"))
+        self.izar("audit release case-7 --yes")
         with self.hold(10):
             running = self.chat(stream=True)
-            self.change(f"tenants erase {self.project}")
+            self.change(f"tenants erase {self.project} --yes")
         list(running)
         self.assertEqual(len(self.search(f"--request {running.response.headers['x-request-id']} --event text")), 1, "only its request")
         self.assertIn("have been erased", self.fails(f"audit texts {answer.id}", 2))
@@ -114,6 +126,94 @@ class Records(Audited):
         done = subprocess.run([IZAR, "audit", "verify", folder], capture_output=True, text=True)
         self.assertEqual(done.returncode, 1)
         self.assertIn("record 4 is where record 3 belongs", done.stdout)
+
+    def test_an_export_has_only_the_period_and_the_tenant_that_were_asked_for(self):
+        def ask(**options):
+            request = self.chat(max_tokens=1, **options)._request_id
+            return until(lambda: self.search(f"--request {request} --status 200") and self.search(f"--request {request}"))
+
+        def moment(record):
+            return datetime.datetime.fromtimestamp(record["at_ms"] / 1000, datetime.UTC).isoformat(timespec="milliseconds")
+
+        earlier, wanted, foreign, later = ask(), ask(), ask(key=self.ready["key"]), ask()
+        period = f"--since {moment(wanted[1])} --until {moment(later[1])}"
+        for owner in ("tenant", "project"):
+            folder = self.export(options=f"{period} --{owner} {self.project} --cef")
+            records = [json.loads(line) for line in (folder / "local.jsonl").read_text().splitlines()]
+            self.assertEqual(records, [entry["record"] for entry in reversed(wanted)])
+            content = b"".join(file.read_bytes() for file in folder.iterdir())
+            for entry in (earlier[0], foreign[0], later[0]):
+                self.assertNotIn(entry["request"].encode(), content)
+            self.assertRegex(self.printed(self.verify(folder)), rf"filter: {owner} {self.project}, from .* UTC, before (?s:.*) is intact")
+
+        manifest = folder / "manifest.json"
+        manifest.write_text(manifest.read_text().replace(self.project, "default"))
+        self.assertIn("manifest.json was changed", self.fails(self.verify(folder)))
+        self.assertEqual((self.export(options="--since 2020-01-01 --until 2020-01-02") / "local.jsonl").read_text(), "")
+
+    def test_an_export_or_a_key_that_cannot_be_meant_is_refused(self):
+        for options, error in (
+            ("--project nowhere", "there is no project nowhere"),
+            ("--tenant nobody", "there is no tenant nobody"),
+            (f"--tenant default --project {self.project}", "does not belong to tenant default"),
+            ("--since 1h --until 2h", "ends before it begins"),
+            ("--since 2027-13", "2027-13"),
+        ):
+            for command in (f"export --to {self.folder}/refused", "search"):
+                self.assertIn(error, self.fails(f"audit {command} {options}"))
+
+        folder, file = self.export(), self.folder / "audit.pub"
+        self.assertIn("--key", self.fails(f"audit verify {folder}"))
+        self.assertIn(str(file), self.fails(f"audit verify {folder} --key {file}"))
+        file.write_bytes(b"\xff no key")
+        self.assertIn(f"{file} holds no public key", self.fails(f"audit verify {folder} --key {file}"))
+        file.write_text(self.printed("audit key"))
+        self.izar(f"audit verify {folder} --key {file}")
+
+    def test_a_request_has_one_row_and_the_rows_add_up_by_end_user(self):
+        self.change(f"projects set {self.project} --audit-texts true")
+        answers = [self.chat(max_tokens=tokens, user=user) for user, tokens in (("ann", 2), ("bob", 3), ("ann", 4))]
+        self.assertRaises(openai.NotFoundError, self.chat, model="missing", user="bob")
+        project = f"--project {self.project}"
+        until(lambda: len(self.rows(f"{project} --status 200")) == 3 and self.rows(f"{project} --kind refused"))
+
+        rows = [row for row in self.rows(project) if row["kind"] != "change"]
+        self.assertCountEqual([(row["kind"], row["status"]) for row in rows], [("request", "200")] * 3 + [("refused", "404")])
+        shown = {row["request"]: (row["model"], row["prompt_tokens"], row["completion_tokens"]) for row in rows}
+        for answer in answers:
+            self.assertEqual(shown[answer.id], ("echo", str(answer.usage.prompt_tokens), str(answer.usage.completion_tokens)))
+        self.assertEqual([row["request"] for row in self.rows(f"{project} --user bob --status 200")], [answers[1].id])
+        self.assertEqual(len(self.rows(f"{project} --model echo")), 3)
+        self.assertEqual(len(self.rows(f"--request {answers[0].id}")), 4, "its two records and its two texts")
+
+        users = self.izar(f"audit search {project} --by-user")["users"]
+        self.assertCountEqual([(user["requests"], user["completion_tokens"]) for user in users], [(2, 6), (1, 3)])
+        (ann,) = self.rows(f"{project} --by-user --user ann")
+        self.assertEqual(ann["prompt_tokens"], str(2 * answers[0].usage.prompt_tokens))
+
+    def test_a_change_has_one_row_that_names_it_and_its_author(self):
+        key = self.izar(f"keys create --project {self.project}")["id"]
+        self.izar(f"keys revoke {key}")
+        self.izar(f"keys remove {key}")
+        rows = self.rows(f"--key {key}")
+        self.assertEqual([(row["kind"], row["target"], row["project"], row["actor"][:5]) for row in rows],
+                         [("change", f"key {key}", self.project, "unix:")] * 3)
+        self.assertIn('status "active" -> "revoked"', rows[1]["summary"])
+        for owner in ("project", "tenant"):
+            (revocation,) = self.search(f"--{owner} {self.project} --event key_revoked")
+            self.assertEqual((revocation["key"], revocation["changed_project"]), (key, self.project))
+        self.assertIn("key_revoked", (self.export(options=f"--project {self.project}") / "local.jsonl").read_text())
+
+        name = self.project
+        self.izar(f"models import --echo --name {name}-files")
+        self.izar(f"models deploy {name}-files --name {name} --replicas 0")
+        self.izar(f"models deploy {name}-files --name {name} --max-context 2048")
+        self.izar(f"models undeploy {name}")
+        self.izar(f"models remove {name}-files --yes")
+        rows = self.rows(f"--deployment {name}")
+        self.assertEqual([row["target"] for row in rows], [f"deployment {name}"] * 3)
+        self.assertIn(f"(deployment {name}): engine.max_context 0 -> 2048", rows[1]["summary"])
+        self.assertIn(f"{name}-files", self.rows(f"--model {name}-files --kind change")[0]["summary"])
 
     def test_a_disk_that_was_tampered_with_fails_the_export_of_its_controller(self):
         request = self.chat()._request_id.encode()
@@ -243,7 +343,7 @@ class Kills(Cluster):
         for at in range(3):
             folder = self.folder / f"export-{at}"
             self.izar(f"audit export --to {folder}", at)
-            self.izar(f"audit verify {folder}")
+            self.izar(f"audit verify {folder} --key {self.izar('audit key')['public_key']}")
             events = [json.loads(line)["what"] for line in (folder / "local.jsonl").read_bytes().splitlines()]
             opened = collections.Counter(what["opening"]["turn"] for what in events if what["event"] == "turn_opened")
             closed = collections.Counter(what["turn"] for what in events if what["event"] == "turn_closed")

@@ -101,7 +101,7 @@ class Controllers(Cluster):
             client.batches.cancel(running.id)
             self.assertEqual(codes(results(client, running)), [200, "batch_cancelled"])
 
-        self.assertEqual(self.change("tenants erase ward")["batch_jobs"], 2)
+        self.assertEqual(self.change("tenants erase ward --yes")["batch_jobs"], 2)
         self.assertEqual(self.change(f"tenants restore ward {of_ward}")["items"], {"restored": 0, "skipped": 10})
         self.assertEqual((ward.batches.list().data, ward.files.list().data), ([], []))
         until(lambda: not sealed_texts(volume))

@@ -48,7 +48,7 @@ class Memory(Cached):
         self.izar("projects set neighbour --cache repeatable")
         neighbour = self.change("keys create --project neighbour")["key"]
         self.assertEqual([self.result(key=key) for key in (None, neighbour, None)], ["miss", "miss", "hit"])
-        self.izar(f"tenants erase {self.project}", 1)
+        self.izar(f"tenants erase {self.project} --yes", 1)
         self.change("tenants list")
         self.assertEqual([self.result(key=key) for key in (None, neighbour)], ["miss", "hit"])
 

@@ -157,7 +157,7 @@ class OneAgent(Calibrating):
         self.doCleanups()
         until(lambda: "removed" not in {one["deployment"] for one in self.izar("agents list")["agents"][0]["workers"]})
         self.assertEqual(len(self.kept_files(revision)), 1)
-        until(lambda: self.izar("models remove removed"))
+        until(lambda: self.izar("models remove removed --yes"))
         until(lambda: not self.kept_files(revision))
 
     def test_a_rounding_that_cannot_apply_is_refused_or_noted(self):

@@ -7,7 +7,8 @@ import uuid
 import clocks
 from changing import Changing
 from clocks import DAY, YEAR
-from cluster import Cluster, until
+from cluster import IZAR, Cluster, until
+from consent import assert_needs_consent
 from testbed import Failure
 from waiting import LONG_WORK_LIMIT_S
 
@@ -52,7 +53,7 @@ class Site(unittest.TestCase):
 
     def confirm(self, ahead_s, options="", node=C1):
         stated = time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime(time.time() + ahead_s))
-        return self.bed.admin(f"clock confirm {stated} {options}", node)
+        return self.bed.admin(f"clock confirm {stated} {options} --yes", node)
 
     def say(self, node=C1, headers=None, **more):
         body = {"model": "echo", "input": "hello", "max_output_tokens": 4, **more}
@@ -79,7 +80,8 @@ class Site(unittest.TestCase):
     def trail(self, node=C1):
         folder = uuid.uuid4().hex
         self.bed.izar(f"audit export --to {folder}", node)
-        return self.bed.admin(f"audit verify {folder}")["trails"][0]
+        key = self.bed.izar("audit key", node).strip()
+        return self.bed.admin(f"audit verify {folder} --key {key}")["trails"][0]
 
     def events(self, name):
         return self.bed.admin(f"audit search --event {name}")["records"]
@@ -101,7 +103,7 @@ class OneController(Site):
         with self.assertRaisesRegex(Failure, "nothing was confirmed"):
             self.confirm(0)
         with self.assertRaisesRegex(Failure, "with its offset"):
-            self.bed.izar("clock confirm now")
+            self.bed.izar("clock confirm now --yes")
         self.bed.izar("models import --echo --name other --next-ms 1")
 
         self.shift(-2 * DAY, C1)
@@ -180,6 +182,8 @@ class ThreeControllers(Site):
         new = self.say()
         self.wait_for_alert(True)
         self.assertTrue(self.reads(old))
+        stated = time.strftime("%Y-%m-%dT%H:%MZ", time.gmtime(time.time() + 300 * DAY))
+        assert_needs_consent([IZAR, "--socket", self.bed.folder / f"{C1}.sock", "clock", "confirm", stated])
         confirmed = self.confirm(300 * DAY)
         self.assertEqual(confirmed["expiring_conversations"], 1)
         self.assert_expire_in(301 * DAY, 1)

@@ -91,7 +91,7 @@ class Remote(Cluster):
     def test_files_travel_in_both_directions(self):
         self.remote(f"backup --to {self.folder}/backups")
         self.remote(f"audit export --to {self.folder}/export")
-        self.remote(f"audit verify {self.folder}/export")
+        self.remote(f"audit verify {self.folder}/export --key {self.izar('audit key')['public_key']}")
         kept = json.loads(self.remote(f"tenants backup default --to {self.folder}/tenant --json").stdout)
         self.remote(f"tenants restore default {kept['kept_as']}")
 
@@ -114,29 +114,29 @@ class Remote(Cluster):
                 self.send(self.signed(pair)).raise_for_status()
             self.izar(f"keys revoke {pair['id']}")
         until(lambda: len(self.sheet("audit search --project risk --event turn_closed")) == 60)
-        self.assertIn("药房", str(self.sheet("audit search --since 1h")))
+        self.assertIn("药房", str(self.sheet("audit search --records --since 1h")))
         self.assertEqual(len(self.sheet("audit search --limit 3")), 3)
 
-        self.izar("contexts remove risk --all")
+        self.izar("contexts remove risk --all --yes")
         self.izar("projects remove risk")
         *rows, total = self.sheet("usage --tenant bank --model echo --from 2d")
         self.assertEqual({(row["tenant"], row["note"]) for row in rows}, {("bank", "药房"), ("bank", "'=1+1")})
         self.assertEqual((total["day"], total["calls"], total["completion_tokens"]), ("total", "60", "240"))
         self.assertRegex(self.remote(f"usage --key {pair['access_key']}").stdout, r"\ntotal +30 ")
 
-    def test_only_unknown_names_get_a_warning(self):
+    def test_only_unknown_names_are_refused(self):
         for command, kind, known in (
             ("audit search --until 1d", "site", self.izar("sites")["site"]),
             ("usage --to 3d", "model", "echo"),
             ("usage --to 3d", "tenant", "default"),
             ("usage --to 3d", "key", self.ready["access_key"]),
         ):
-            self.assertIn(f"no such {kind}", self.remote(f"{command} --{kind} typo").stderr)
+            self.assertIn(f"no such {kind}", self.remote(f"{command} --{kind} typo", 1).stderr)
             self.assertEqual(self.remote(f"{command} --{kind} {known}").stderr, "")
 
-    def test_a_reversed_period_gets_a_warning(self):
+    def test_a_reversed_period_is_refused(self):
         for command in ("usage --from 2026-12-30 --to 2026-12-01", "audit search --since 1h --until 2d"):
-            self.assertIn("ends before it begins", self.remote(command).stderr)
+            self.assertIn("ends before it begins", self.remote(command, 1).stderr)
 
     def test_a_result_that_covers_less_than_was_meant_says_so(self):
         self.izar("keys create")
@@ -146,10 +146,13 @@ class Remote(Cluster):
             ("history --since 2999-01-01", "in the future"),
             ("usage --from 2999-01", "in the future"),
             ("usage --from 1m", "counts minutes"),
-            ("audit search --limit 2", "only the newest 2"),
-            ("acts --limit 1", "only the newest 1"),
         ):
-            self.assertIn(said, self.remote(command).stderr)
+            self.assertIn(said, self.remote(command, 1).stderr)
+        for _ in range(2):
+            self.remote("chat --once hello --max-tokens 1")
+        for command in ("audit search", "acts", "turns list"):
+            self.assertIn("only the newest 1", self.remote(f"{command} --limit 1").stderr)
+            self.assertEqual([self.izar(f"{command} --limit {n}")["truncated"] for n in (1, 1000)], [True, False])
         for command in ("usage --from 2020-02-01 --to 2020-02-01", "usage --to 2020-02", "audit search --limit 9999"):
             self.assertEqual(self.remote(command).stderr, "")
 

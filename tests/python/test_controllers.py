@@ -45,7 +45,7 @@ class Controllers(unittest.TestCase):
         # The leader removes itself, and its successor is killed before it can complete that.
         removed = bed.leader(C5)
         left = [node for node in ALL if node != removed]
-        successor = bed.admin(f"controllers remove {removed}", removed)["leader"]
+        successor = bed.admin(f"controllers remove {removed} --yes", removed)["leader"]
         bed.kill(successor)
         self.assertEqual(bed.wait_for_end(removed), 0)
         clients.wait_for_answers()
@@ -56,7 +56,7 @@ class Controllers(unittest.TestCase):
         unaware = left.pop(0)
         bed.kill(unaware)
         bed.wait_for_quorum(left[0])
-        bed.izar(f"controllers remove {unaware}", left[0])
+        bed.izar(f"controllers remove {unaware} --yes", left[0])
         bed.start(unaware, removed)
         self.assertEqual([bed.wait_for_end(unaware), bed.wait_for_end(removed)], [0, 1])
         clients.wait_for_answers()
@@ -65,7 +65,7 @@ class Controllers(unittest.TestCase):
         for answer in clients.stored:
             stored = bed.api(key, f"GET /v1/responses/{answer['id']}", node=left[-1])
             self.assertEqual(stored["output"], answer["output"])
-        bed.izar("contexts remove default --all", left[0])
+        bed.izar("contexts remove default --all --yes", left[0])
         with bed.admin_client(left[0]) as client:
             bed.until("the purge", lambda: client.get("/v1/erasures").json()["log_purged"])
         bed.wait_for_agreement(*left)
@@ -92,7 +92,7 @@ class Controllers(unittest.TestCase):
         self.assertEqual(bed.request(security, f"DELETE /admin/v1/controllers/{C2}").status_code, 403)
         bed.add(C4, C1)
         self.refused(f"remove {C2}", f"{C4} is still joining")
-        bed.izar(f"controllers remove {C4}")
+        bed.izar(f"controllers remove {C4} --yes")
 
         bed.kill(C3)
         bed.wait_for_quorum(C1)
@@ -172,7 +172,7 @@ class Controllers(unittest.TestCase):
         bed.wait_for_vote(C2)
         bed.wait_for_models(C2, key, "echo")
         bed.wait_for_partner(C2)
-        bed.izar(f"controllers remove {C1}")
+        bed.izar(f"controllers remove {C1} --yes")
         self.assertEqual(bed.wait_for_end(C1), 0)
 
         bed.kill(C2, AGENT, other)

@@ -40,7 +40,7 @@ class DeployFromHub(Cluster):
         for deployment in others("deployments"):
             self.izar(f"models undeploy {deployment['name']}")
         for model in others("models"):
-            until(lambda model=model: self.izar(f"models remove {model['revision']}"))
+            until(lambda model=model: self.izar(f"models remove {model['revision']} --yes"))
 
     def test_one_command_leads_to_an_answer_for_each_kind_of_model(self):
         for golden, field in (("llama", "choices"), ("bert", "data"), ("bert-cross", "results")):

@@ -326,7 +326,7 @@ class Routes(Models):
         self.assertIn("/api/chat", json.dumps(record))
 
         (self.folder / "list.txt").write_text("[secret] block\nnightingale\n")
-        self.izar(f"filters set default {self.folder}/list.txt")
+        self.izar(f"filters set default {self.folder}/list.txt --yes")
         messages += [said, {"role": "tool", "content": "sunny"}]
         answer = self.ask("/api/chat", model="scripted", messages=messages, tools=tools, stream=False).json()
         self.assertEqual(answer["message"]["content"], "It is sunny.")

@@ -94,7 +94,7 @@ class Documents(Life):
         self.command("knowledge", "add", "ward", self.write("letter.md", "Take 50 mg."), "--set", "patient=1")
         self.command("knowledge", "add", "ward", self.write("letter.md", "Take 7 mg."), "--set", "patient=9")
         second = self.write("letter.md", "Take 15 mg.")
-        self.assertIn("several documents", self.command("knowledge", "add", "ward", second, "--replace", status=1))
+        self.assertIn("2 meanings", self.command("knowledge", "add", "ward", second, "--replace", status=1))
         other = ("knowledge", "add", "ward", second, "--replace", "--set", "patient=3")
         self.assertIn("other attributes", self.command(*other, status=1))
         for outcome in ("replaced", "already there"):
@@ -109,25 +109,25 @@ class Documents(Life):
         self.command(*again, "90", status=2)
         self.assertRegex(self.command(*again, "90d"), "(?s)replaced .*expires 20")
 
-        self.command("knowledge", "remove", "ward", "--where", "patient=1", status=1)
-        self.command("knowledge", "remove", "ward", "--where", "patient=2")
+        self.command("knowledge", "remove", "ward", "--where", "patient=1", "--yes", status=1)
+        self.command("knowledge", "remove", "ward", "--where", "patient=2", "--yes")
         self.assertEqual([self.api.files.content(one.id).text for one in self.api.files.list()], ["Take 7 mg."])
 
-    def test_slips_in_names_and_attributes_get_a_warning(self):
+    def test_slips_in_names_and_attributes_are_refused_or_named(self):
         self.command("knowledge", "create", "slips")
         add_letter = ("knowledge", "add", "slips", self.write("letter.md", "Take 50 mg."), "--replace")
         self.assertIn("replaced nothing", self.command(*add_letter, "--set", "patient=1"))
         self.write("letter.md", "Take 7 mg.")
         self.assertNotIn("warning", self.command(*add_letter, "--set", "patient=1"))
-        self.write("letter.md", "Take 5 mg.")
-        self.assertIn('keeps its attributes {"patient":"1"}', self.command(*add_letter))
+        self.assertIn("two values", self.command(*add_letter, "--set=patient=2", "--set=patient=1", status=1))
 
         for condition, warns in (("patient=1", 0), ("patient!=1", 0), ("pateint!=1", 1), ("patient\uff01=1", 1)):
             said = self.command("knowledge", "search", "slips", "take", "--where", condition)
             self.assertEqual(said.count("no document has the attribute"), warns, condition)
-        self.assertIn("a space", self.command("knowledge", "search", "slips", "take", "--where", "patient != 1"))
+        said = self.command("knowledge", "search", "slips", "take", "--where", "patient != 1", status=1)
+        self.assertIn("a space", said)
         for value, slip in (("\uff11", "full-width"), ("1 ", "a space"), ("1\uff0c科室=内科", "another KEY=VALUE")):
-            self.assertIn(slip, self.command("knowledge", "set", "slips", "letter.md", f"patient={value}"))
+            self.assertIn(slip, self.command("knowledge", "set", "slips", "letter.md", f"patient={value}", status=1))
 
     def test_new_attributes_count_at_once(self):
         api, store = self.api, self.api.vector_stores.create()
@@ -177,13 +177,13 @@ class Documents(Life):
         neighbour = upload(self.openai(), "other.txt", b"x")
         self.assertIn("spare.txt", self.command("knowledge", "unused"))
         self.assertTrue(exists(api, spare))
-        self.command("knowledge", "unused", "--erase")
+        self.command("knowledge", "unused", "--erase", "--yes")
         self.assertEqual([one.id for one in api.files.list()], [used.id])
 
         self.assertIn("izar projects erase", self.command("projects", "remove", self.project, status=1))
         self.assertEqual(self.izar(f"projects erase {self.project} --dry-run")["files"], 1)
         self.assertTrue(exists(api, used))
-        self.izar(f"projects erase {self.project}")
+        self.izar(f"projects erase {self.project} --yes")
         self.assertEqual((api.files.list().data, api.vector_stores.list().data), ([], []))
         self.assertTrue(exists(self.openai(), neighbour) and exists(api, upload(api, "later.txt", b"x")))
 
@@ -222,9 +222,9 @@ class Embedders(Life):
             return [(hit.filename, round(hit.score, 3)) for hit in api.vector_stores.search(store.id, query="insulin")]
 
         before = scores()
-        self.assertIn(store.id, self.command("models", "undeploy", "vectors"))
+        self.assertIn(store.id, self.command("models", "undeploy", "vectors", "--yes"))
         # Its worker has to stop first.
-        until(lambda: store.id in self.command("models", "remove", "vectors", status=None))
+        until(lambda: store.id in self.command("models", "remove", "vectors", "--yes", status=None))
         self.assertIn(f"cannot be searched: {store.id}", self.doctor())
         self.izar(f"models import {ROOT}/tests/golden/bert --name vectors --encrypt")
         self.serve("vectors", "vectors")
@@ -234,7 +234,7 @@ class Embedders(Life):
         self.assertEqual(self.command("knowledge", "reindex", "ward", "--model", "vectors").count("up to date"), 2)
         self.assertIn("every knowledge base has its embedding model", self.doctor())
 
-        self.izar("models undeploy vectors")
+        self.izar("models undeploy vectors --yes")
         self.izar(f"models import {ROOT}/tests/golden/xlm-roberta --name other")
         self.serve("other", "vectors")
         self.assertRaisesRegex(openai.BadRequestError, "needs revision .* reindex", scores)
@@ -270,6 +270,6 @@ class Sites(TwoSites):
         until(lambda: not exists(a, brief))
         self.settle()
         self.assertFalse(exists(b, brief))
-        self.izar("projects erase default", B)
+        self.izar("projects erase default --yes", B)
         until(lambda: not a.files.list().data)
         until(lambda: self.izar("sites compare")["differing"] == 0)

@@ -110,9 +110,9 @@ class Drafts(Cluster):
         self.assertRegex(changed["draft"], "^small@[0-9a-f]{12}$")
         self.assertEqual(changed["changes"], [{"setting": "draft", "from": "ngram", "to": changed["draft"]}])
         self.assertEqual(self.deploy("llama", "kept", "--max-batch 4")["draft"], changed["draft"])
-        self.assertIn("kept", self.fails("models remove small"))
+        self.assertIn("kept", self.fails("models remove small --yes"))
         self.izar("models undeploy kept")
-        until(lambda: self.izar("models remove small"))
+        until(lambda: self.izar("models remove small --yes"))
 
     def test_a_draft_model_keeps_a_default_context_and_shares_a_stated_cache(self):
         self.addCleanup(self.izar, "models undeploy long")

@@ -37,7 +37,7 @@ class Models(Projects):
     def deploy(self, name, importing="--encrypt", deploying="", model=MODEL):
         imported = self.izar(f"models import {model} --name {name} {importing}")
         self.izar(f"models deploy {name} --replicas 1 {deploying}")
-        self.addCleanup(self.izar, f"models undeploy {name}")
+        self.addCleanup(self.izar, f"models undeploy {name} --yes")
         return imported
 
 

@@ -39,6 +39,9 @@ class Users:
     def exported(self, user, at=A):
         return [json.loads(line) for line in self.printed("contexts export default", user, at).splitlines()]
 
+    def assert_nothing_is_stored(self, words):
+        self.assertIn("no stored turn of this user", self.fails(words))
+
     def respond(self, user, api=None, **fields):
         fields = {"model": "echo", "input": "hello", "max_output_tokens": 16, "user": user} | fields
         return (api or self.api).responses.create(**fields)
@@ -108,10 +111,10 @@ class OneSite(Users, Cluster):
         self.assertRegex(refusal([(HEADER, "x" * 1025)]), f"{HEADER}.*1 to 1024 bytes")
         self.assertIn("only once", refusal([(HEADER, "a"), (HEADER, "b")]))
         self.assertIn("UTF-8", refusal([(HEADER, b"\xff")]))
-        self.assertIn("1 to 1024 bytes", self.fails("contexts remove default --user="))
+        self.assertIn("1 to 1024 bytes", self.fails("contexts remove default --user= --yes"))
         self.assertIn("nowhere", self.fails("contexts export nowhere --user a"))
         self.assertIn("cannot be combined", self.fails("audit search --user a --status 200"))
-        self.assertIn("must match exactly", self.printed("contexts remove default", "-x", stderr=subprocess.STDOUT))
+        self.assert_nothing_is_stored("contexts remove default --user=-x --yes")
         line = [f"{IZAR}-controller", "--check-config", "--config", "/dev/stdin"]
         for header in ("Authorization", "X-API-Key", "cookie"):
             config = self.config(A).read_text().replace(HEADER, header)
@@ -136,22 +139,23 @@ class OneSite(Users, Cluster):
         first, *turns = self.exported("cv")
         self.assertEqual((first["messages"][0]["content"], first["metadata"]), ("first secret", own.metadata))
         self.assertCountEqual([turn["request"] for turn in turns], [one._request_id for one in gone])
-        for options, is_kept in (("--dry-run", True), ("", False)):
+        for options, is_kept in (("--dry-run", True), ("--yes", False)):
             printed = self.printed(f"contexts remove default {options}", "cv")
             self.assertIn("in 4 conversations", printed)
             self.assertEqual(re.findall(r"ctx_(\w+)", printed), [shared.id[5:], preamble.id[5:]])
             self.assertEqual(self.kept(*gone), [is_kept] * 7)
         self.assertRaises(openai.NotFoundError, talks.retrieve, own.id)
         self.assertEqual(self.kept(colleague, preamble, stranger), [True] * 3)
-        self.izar(f"contexts remove default {printed.split()[-2]}")
+        self.izar(f"contexts remove default {printed.split()[-2]} --yes")
         self.assertRaises(openai.NotFoundError, talks.retrieve, shared.id)
 
     def test_a_repeat_after_an_erasure_needs_the_whole_request_and_stores_nothing(self):
         create = self.api.with_options(default_headers={"Idempotency-Key": "once"}).chat.completions.create
         first = create(**CHAT, user="repeater")
-        self.izar("contexts remove default --user repeater")
+        self.assert_nothing_is_stored("contexts remove default --user repeater --yes")
         again = create(**CHAT, user="repeater")
-        self.assertEqual((again.id, again.choices, self.exported("repeater")), (first.id, first.choices, []))
+        self.assertEqual((again.id, again.choices), (first.id, first.choices))
+        self.assert_nothing_is_stored("contexts export default --user repeater")
         guess = CHAT | {"messages": [{"role": "user", "content": "a guess"}]}
         self.assertRaises(openai.UnprocessableEntityError, create, **guess, user="repeater")
 
@@ -165,7 +169,7 @@ class OneSite(Users, Cluster):
         with self.assertRaises(openai.BadRequestError) as invalid:
             self.respond("invalid", temperature=99)
         until(lambda: self.found("invalid") == [invalid.exception.request_id])
-        self.izar("contexts remove default --user refused")
+        self.izar("contexts remove default --user refused --yes")
         until(lambda: self.found("refused") == requests)
 
         [erased] = json.loads(self.printed("--json audit search --event erased", "refused"))["records"]
@@ -178,7 +182,7 @@ class OneSite(Users, Cluster):
 
     def test_a_tenant_cannot_delete_by_a_reserved_id(self):
         api, signed = self.api, self.client(self.izar("keys create --pair"))
-        self.izar("contexts remove default --user returned")
+        self.assert_nothing_is_stored("contexts remove default --user returned --yes")
         stored = [self.respond(user) for user in ("returned", "stayed")]
         records = "".join(self.printed("--json audit search", user) for user in ("returned", "stayed"))
         digests = set(re.findall(r"user=(\w{28})", records))
@@ -233,12 +237,12 @@ class OneSite(Users, Cluster):
 
         self.assertEqual(self.izar("contexts remove default --user leaver --dry-run")["contexts"], 3)
         self.assertEqual(self.kept(stored, running, cancelled), [True] * 3)
-        self.izar("contexts remove default --user leaver")
+        self.izar("contexts remove default --user leaver --yes")
         self.assertEqual(self.kept(stored, running, cancelled), [False] * 3)
         until(lambda: self.izar("contexts erasures")["log_purged"] and not self.holders(*tags))
 
         ward.responses.retrieve(namesake.id)
-        self.assertIn("the full texts in the audit trail remain", self.printed("contexts remove ward", "leaver"))
+        self.assertIn("the full texts in the audit trail remain", self.printed("contexts remove ward --yes", "leaver"))
         self.assertRaises(openai.NotFoundError, ward.responses.retrieve, namesake.id)
         self.assertEqual(self.found("leaver", options="--project ward"), [namesake._request_id])
         self.assertIn("hello", self.izar(f"audit texts {namesake._request_id}")["request"])
@@ -256,7 +260,7 @@ class Afterwards(Users, Cluster):
         backups = self.folder / "backups"
         of_cluster = self.izar(f"backup --to {backups}")["kept_as"]
         old = self.izar(f"tenants backup default --to {backups}")["kept_as"]
-        self.izar("contexts remove default --user ann")
+        self.izar("contexts remove default --user ann --yes")
         returned = self.respond("ann")
         new = self.izar(f"tenants backup default --to {backups}")["kept_as"]
         self.izar(f"backup --to {backups}")
@@ -285,7 +289,7 @@ class Afterwards(Users, Cluster):
 
         both = [bob._request_id, later._request_id]
         self.assertEqual((self.found("bob"), [turn["request"] for turn in self.exported("bob")]), (both, both))
-        self.izar("contexts remove default --user bob")
+        self.izar("contexts remove default --user bob --yes")
         self.assertEqual(self.kept(bob, later, eve), [False, False, True])
 
 
@@ -309,7 +313,7 @@ class TwoSites(Users, Sites):
 
         with self.fault(cut=True):
             stored.append(self.respond(users[0], self.openai(at=B)))
-            self.printed("contexts remove default", users[0])
+            self.printed("contexts remove default --yes", users[0])
             stored.append(self.respond(users[0]))
         turns[users[0]] += [one._request_id for one in stored[-2:]]
 

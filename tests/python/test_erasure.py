@@ -50,7 +50,7 @@ class OneSite(Ward, clocks.Shiftable, Cluster):
         of_cluster = self.izar(f"backup --to {backups}")["kept_as"]
         old = self.izar(f"tenants backup early --to {backups}")["kept_as"]
 
-        self.izar("tenants erase early")
+        self.izar("tenants erase early --yes")
         self.assertEqual(self.statuses(key, before), {404})
         self.assertIn("have been erased", self.fails(f"audit texts {self.request}"))
         after = self.store(key)
@@ -70,13 +70,13 @@ class OneSite(Ward, clocks.Shiftable, Cluster):
         key = self.project("late", "late")
         before = self.store(key)
         self.shift(8)
-        self.izar("tenants erase late")
+        self.izar("tenants erase late --yes")
         self.shift(0)
 
         after = self.store(key)
         self.assertEqual((self.statuses(key, before), self.statuses(key, after)), ({404}, {200}))
         self.assertIn("hello", self.izar(f"audit texts {self.request}")["request"])
-        self.izar("tenants erase late")
+        self.izar("tenants erase late --yes")
         self.assertEqual(self.statuses(key, after), {404})
 
     def test_erasing_the_conversations_of_a_project_under_a_wrong_clock_spares_files_and_later_texts(self):
@@ -84,7 +84,7 @@ class OneSite(Ward, clocks.Shiftable, Cluster):
         for hours in (8, -8):
             file, response = self.store(key)
             self.shift(hours)
-            self.izar("contexts remove talks --all")
+            self.izar("contexts remove talks --all --yes")
             self.shift(0)
             self.assertEqual(self.statuses(key, [response]), {404})
             self.assertIn("have been erased", self.fails(f"audit texts {self.request}"))
@@ -123,7 +123,7 @@ class TwoSites(Ward, clocks.Shiftable, Sites):
             self.shift(8, B)
             remote = self.store(unknown, B)
             self.shift(0, B)
-            self.izar("tenants erase ward", A)
+            self.izar("tenants erase ward --yes", A)
             paths += self.store(known, B, previous_response_id=paths[-1].removeprefix("responses/"))
             later = self.store(known, A)
             until(lambda: self.izar("contexts erasures")["log_purged"])

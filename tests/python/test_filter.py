@@ -37,7 +37,7 @@ class Projects(Cluster):
 
     def set_list(self, text):
         (self.folder / "list.txt").write_text(text)
-        return self.change(f"filters set {self.project} {self.folder}/list.txt")
+        return self.change(f"filters set {self.project} {self.folder}/list.txt --yes")
 
     def record(self, request_id):
         return until(lambda: (record := self.izar(f"explain {request_id}")["record"]) and record["closed_ms"] and record)
@@ -129,7 +129,7 @@ class Filter(Projects):
         for term in terms[::1000]:
             self.assertRaisesRegex(openai.BadRequestError, "abuse", self.chat, f"so {term.upper()}!", at=1)
         self.chat("Please explain the classic assessment in Scunthorpe.", at=1)
-        self.change(f"filters remove {self.project}")
+        self.change(f"filters remove {self.project} --yes")
         self.chat(terms[0])
 
     def test_a_wrong_list_is_refused_and_the_old_one_stays(self):
@@ -144,7 +144,7 @@ class Filter(Projects):
             path.write_bytes(written)
             self.assertIn(expected, self.fails(f"filters set {self.project} {path}"))
         self.assertIn("there is no project", self.fails(f"filters set nobody {self.folder}/list.txt"))
-        self.assertIn("has no word list", self.fails("filters remove default"))
+        self.assertIn("has no word list", self.fails("filters remove default --yes"))
         self.assertEqual(self.izar(f"filters show {self.project}")["version"], version)
         self.assertIn({"word_list": version}, [act["after"] for act in self.izar("acts")["acts"]])
 

@@ -85,7 +85,7 @@ class Guarded(Cluster):
         self.guard()
 
     def guard(self, options="names"):
-        return self.izar(f"guards set {self.project} {options}")
+        return self.izar(f"guards set {self.project} {options} --yes")
 
     def chat(self, prompt="hello", api=None, **fields):
         fields = {"model": "echo", "messages": [{"role": "user", "content": prompt}], "max_tokens": 8, **fields}
@@ -144,7 +144,7 @@ class Contract(Guarded):
 
     def set_list(self, words):
         (self.folder / "list.txt").write_text(words)
-        self.izar(f"filters set {self.project} {self.folder}/list.txt")
+        self.izar(f"filters set {self.project} {self.folder}/list.txt --yes")
 
     def unavailable(self, cause, **fields):
         with self.assertRaisesRegex(openai.InternalServerError, cause) as caught:
@@ -330,7 +330,7 @@ class Contract(Guarded):
             self.service.judge = on_answers(reply)
             for headers in (repeated, resumed):
                 self.assertRaises(openai.ConflictError, self.chat, **asked, extra_headers=headers)
-        self.izar(f"guards remove {self.project}")
+        self.izar(f"guards remove {self.project} --yes")
         self.assertRaises(openai.ConflictError, self.chat, **asked, extra_headers=repeated)
 
     def test_a_guard_without_a_verdict_fails_closed_unless_the_project_fails_open(self):
@@ -390,7 +390,7 @@ class Contract(Guarded):
         self.unavailable("within 50 ms")
 
     def test_batches_that_wait_for_verdicts_leave_places_to_other_projects(self):
-        self.guard("patient")
+        self.guard("patient --answers=false")
         self.izar("projects set second")
         self.izar("guards set second patient")
         release, batches = threading.Event(), []
@@ -423,14 +423,14 @@ class Contract(Guarded):
         self.assertIn(self.guard("names --answers"), self.izar("guards list")["guards"])
         self.assertEqual(self.izar("guards test names Zelda")["verdict"], "blocked")
         self.assertIn("connect to 127.0.0.1", self.fails("guards test absent hello"))
-        self.assertIn("available: absent, hasty", self.fails(f"guards set {self.project} other"))
+        self.assertIn("available: absent, hasty", self.fails(f"guards set {self.project} other --yes"))
         self.assertIn("nobody", self.fails("guards set nobody names"))
         headers = {"Authorization": f"Bearer {self.izar('keys create --roles system')['key']}"}
         removed = self.http.delete(f"{self.endpoints[0]}/admin/v1/guards/{self.project}", headers=headers)
         self.assertEqual(removed.status_code, 403)
-        self.izar(f"guards remove {self.project}")
+        self.izar(f"guards remove {self.project} --yes")
         self.assertEqual(self.said("Zelda"), self.plain("Zelda"))
-        self.assertIn("has no guard", self.fails(f"guards remove {self.project}"))
+        self.assertIn("has no guard", self.fails(f"guards remove {self.project} --yes"))
 
 
 @pytest.mark.timeout(1800)

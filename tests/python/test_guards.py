@@ -26,7 +26,7 @@ class Tenants(Cluster):
         name = next(TENANTS)
         self.izar(f"tenants set {name}")
         self.izar(f"projects set {name} --tenant {name}")
-        self.addCleanup(self.izar, f"tenants erase {name}")
+        self.addCleanup(self.izar, f"tenants erase {name} --yes")
         return self.member(name, options)
 
     def member(self, project, options=""):

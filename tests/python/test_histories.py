@@ -101,7 +101,7 @@ class Backups(Sites):
         """The pilot ends with more entries than its successor gets, and erases everything."""
         for _ in range(25):
             self.upload()
-        self.bed.izar("tenants erase default")
+        self.bed.izar("tenants erase default --yes")
         pilot = [self.backup(), self.backup("--incremental")]
         self.wipe(A)
         clocks.shift(0, self.folder / f"{A}.toml")
@@ -169,7 +169,7 @@ class Backups(Sites):
         shutil.copytree(self.folder / A, self.folder / "twin")
         self.start(A)
         self.bed.api(self.key, f"DELETE /v1/files/{erased}")
-        self.bed.izar("tenants erase default")
+        self.bed.izar("tenants erase default --yes")
         first = self.backup()
 
         self.wipe(A)
@@ -180,7 +180,7 @@ class Backups(Sites):
         # Both continue the source, so all their erasures apply to that.
         for backup, expected in [(second, [True, False]), (source, [False, False])]:
             self.wipe(A)
-            self.restore(backup)
+            self.restore(backup, "--incarnation 3")
             self.start(A)
             self.assertEqual([self.has(kept), self.has(erased)], expected)
 
@@ -206,7 +206,7 @@ class Backups(Sites):
         erased = self.upload()
         before = self.backup()
         old = self.bed.admin(f"tenants backup default --to {self.place}")["kept_as"]
-        self.bed.izar("tenants erase default")
+        self.bed.izar("tenants erase default --yes")
         kept = self.upload()
         self.bed.kill(A)
         recovered = Path(self.bed.admin(f"recover --config {A}.toml --to {self.place}")["kept_as"]).name
@@ -314,8 +314,8 @@ class Drill(Sites):
         self.assertTrue(self.has(file) and self.has(self.upload()))
         bed.izar(f"tenants set default --storage {self.folder / 'storage'}")
         self.use()
-        bed.izar("tenants erase default")
-        for words in ("backup --to backups --keep 1", "tenants backup default --to backups", "objects adopt --lost"):
+        bed.izar("tenants erase default --yes")
+        for words in ("backup --to backups --keep 1", "tenants backup default --to backups", "objects adopt --lost --yes"):
             with self.assertRaisesRegex(Failure, "copy for a drill"):
                 bed.izar(words)
         # Silence has no condition to wait for. Stopping also flushes the traces.
@@ -340,8 +340,8 @@ class Drill(Sites):
         self.start(A)
         self.new_key()
         self.upload()
-        self.bed.izar("objects adopt")
-        self.bed.izar("tenants erase default")
+        self.bed.izar("objects adopt --yes")
+        self.bed.izar("tenants erase default --yes")
         self.bed.until("the deletions", lambda: self.bed.admin("objects")["pending_deletions"] == 0)
         self.wipe(A)
         self.restore(backup, "--drill")

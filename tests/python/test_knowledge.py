@@ -215,7 +215,7 @@ class Knowledge(Cluster):
         self.change(f"tenants restore ward {of_ward}")
         check_gone()
 
-        self.change("tenants erase ward")
+        self.change("tenants erase ward --yes")
         self.change(f"tenants restore ward {of_ward}")
         self.assertEqual((cases[0][0].files.list().data, len(cases[1][0].files.list().data)), ([], 1))
 

@@ -113,6 +113,7 @@ EXACT = {
         lambda t, n: t.post("/v1/responses", b'{"model":"none","input":"a","background":true}'.ljust(n)),
     ),
     "name of a file": ("too long", lambda t, n: t.upload(name="x" * n)),
+    "name of a file with its folder": ("{} bytes", lambda t, n: t.upload(name="a", folder="x" * (n - 2))),
     "fields of a form": ("too long", lambda t, n: t.upload(**dict.fromkeys(words(n - 1), "a"))),
     "length of a form's field": ("too long", lambda t, n: t.upload(note="x" * n)),
     "limit of a list": ("1 to {}", lambda t, n: t.api.get(f"/v1/files?limit={n}")),
@@ -158,7 +159,7 @@ EXACT = {
     "letters of a term": ("to {}", lambda t, n: t.word_list(f"[a] block\n{'x' * n}")),
     "time of a silence": ("is not in", lambda t, n: t.silence(seconds=-(-n // 1000))),
     "reason of a silence": ("at most {}", lambda t, n: t.silence(reason="x" * n)),
-    "reason of a legal hold": ("={}", lambda t, n: t.command(f"audit hold case --reason {'x' * n}")),
+    "reason of a legal hold": ("={}", lambda t, n: t.command(f"audit hold case --reason {'x' * n} --yes")),
     "records in a page of an audit search": ("={}", lambda t, n: t.admin.get(f"/audit/records?limit={n}")),
     "texts in a query": ("at most {}", lambda t, n: t.search(query=words(n))),
     "size of a search filter": (
@@ -755,7 +756,7 @@ class Capacity(Calls):
         self.project = f"t{secrets.token_hex(4)}"
         self.izar(f"tenants set {self.project}")
         self.izar(f"projects set {self.project} --tenant {self.project}")
-        self.addCleanup(self.izar, f"tenants erase {self.project}")
+        self.addCleanup(self.izar, f"tenants erase {self.project} --yes")
         self.use_key()
 
     def job(self, text: str, **hyperparameters: int) -> str:
@@ -829,7 +830,7 @@ class Settings(Calls):
     def test_memory(self, row):
         # A key gets a third, and a body counts three times.
         self.upload("x" * (7 << 20)).raise_for_status()
-        self.check_refused(row, self.upload("x" * (9 << 20)), "memory_share")
+        self.check_refused(row, self.upload("x" * (9 << 20)), "limits.memory_bytes")
 
     @exceeds("memory for search indexes", 20_000)
     def test_indexes(self, _):

@@ -88,7 +88,7 @@ class Disks(Engines):
         mib = self.spare("c3") * 2 // 3 // MIB
         one, other = self.model("one", mib), self.model("other", mib)
         self.izar(f"models import {one} --name one --engine vllm")
-        self.addCleanup(self.izar, "models remove one")
+        self.addCleanup(self.izar, "models remove one --yes")
         self.assertIn("on controller c3 has room for", self.fails(f"models import {other} --name other --engine vllm"))
 
     def pruned(self, agent):

@@ -57,7 +57,7 @@ class Numbers(Cluster):
 
     def set_list(self, text):
         (self.folder / "list.txt").write_text(text)
-        return self.izar(f"filters set default {self.folder}/list.txt")["version"]
+        return self.izar(f"filters set default {self.folder}/list.txt --yes")["version"]
 
     def chat(self, prompt="hello", **fields):
         return self.api.chat.completions.create(

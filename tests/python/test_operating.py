@@ -35,15 +35,15 @@ class Names(Site):
         self.assertEqual(self.izar(f"{search} --until 1h")["records"], [])
         self.assertEqual(self.warnings(f"{search} --until 1h"), "")
 
-    def test_mistyped_names_get_a_warning(self):
-        self.assertRegex(self.warnings("audit search --event turn_close"), "no event `turn_close`.*`turn_closed`")
-        self.assertIn("no such key", self.warnings("audit search --key AK_0123456789abcdef"))
-        self.assertIn("no such project", self.warnings("audit search --project defualt"))
+    def test_mistyped_names_are_noticed(self):
+        self.assertRegex(self.fails("audit search --event turn_close"), "no event `turn_close`.*`turn_closed`")
+        self.assertIn("no such key", self.fails("audit search --key AK_0123456789abcdef"))
+        self.assertIn("no project defualt", self.fails("audit search --project defualt"))
         for command in ("keys create", "projects set scoped"):
             self.assertIn("allows ehco", self.warnings(f"{command} --models echo,ehco"))
             self.assertEqual(self.warnings(f"{command} --models echo"), "")
             self.assertIn("already expired", self.warnings(f"{command} --expires 2020-01-01"))
-            self.assertIn("all of 0.0.0.0/0", self.warnings(f"{command} --networks 10.0.0.1/0"))
+            self.assertIn("all of 0.0.0.0/0", self.fails(f"{command} --networks 10.0.0.1/0"))
             self.assertNotIn("all of", self.warnings(f"{command} --networks 10.0.0.1,10.1.0.0/16"))
 
     def test_an_expiry_may_be_a_duration(self):

@@ -107,7 +107,7 @@ class OneSite(Restoring):
         response = api.responses.create(model="echo", input="hello", max_output_tokens=16)
         backup = self.backup("--incremental")
         self.withdraw(store, late)
-        self.izar(f"projects erase {self.project}")
+        self.izar(f"projects erase {self.project} --yes")
         upload(api, "newer.txt")
 
         listing = subprocess.run(self.line(backup), capture_output=True, text=True, check=True).stdout
@@ -133,8 +133,8 @@ class OneSite(Restoring):
         self.assertEqual(outcomes(self.restore(later)), {"kept.txt": "restored"})
         self.assertEqual(new_ids(self.restore(backup)), {})
         self.assertEqual(sorted(found(api, copy, "aspirin")), ["kept.txt", "new.txt"])
-        self.izar(f"projects erase {self.project}")
-        self.assertEqual((set(outcomes(self.restore(backup)).values()), names(api)), ({"deleted_again"}, []))
+        self.izar(f"projects erase {self.project} --yes")
+        self.assertEqual((set(outcomes(self.restore(backup, "--dry-run")).values()), names(api)), ({"deleted_again"}, []))
 
     def test_items_are_chosen_and_left_out_and_return_to_what_still_exists(self):
         api = self.api
@@ -173,7 +173,7 @@ class OneSite(Restoring):
         api.vector_stores.files.delete(removed.id, vector_store_id=store.id)
         backup = self.backup()
         api.vector_stores.files.create(store.id, file_id=late.id)
-        self.izar(f"projects erase {self.project}")
+        self.izar(f"projects erase {self.project} --yes")
         ids = new_ids(self.restore(backup, "--only files --yes"))
 
         chatter = self.openai(self.izar(f"keys create --project {self.project} --operations chat"))
@@ -213,8 +213,8 @@ class OneSite(Restoring):
             return api.completions.create(model=model, prompt="Ward", max_tokens=4, temperature=0, logprobs=1).choices
 
         before, backup = answer(adapter), self.backup()
-        self.izar(f"projects erase {self.project}")
-        self.assertEqual(new_ids(self.restore(backup, f"--only adapters --except {data.id} --yes")), {})
+        self.izar(f"projects erase {self.project} --yes")
+        self.assertIn("cannot restore adapters", self.refusal(backup, f"--only adapters --except {data.id} --yes"))
         ids = new_ids(self.restore(backup))
         self.assertEqual(answer(ids[adapter]), before)
         (copy,) = api.fine_tuning.jobs.list()
@@ -223,7 +223,7 @@ class OneSite(Restoring):
             (ids[adapter], ids[data.id], ids[held.id]),
         )
         api.models.delete(ids[adapter])
-        self.assertEqual(outcomes(self.restore(backup))[None], "deleted_again")
+        self.assertEqual(outcomes(self.restore(backup, "--dry-run"))[None], "deleted_again")
 
     def test_a_refusal_names_its_cause_and_changes_nothing(self):
         file = upload(self.api, "large.bin", LARGE)
@@ -235,7 +235,7 @@ class OneSite(Restoring):
             variables = os.environ | {"IZAR_KEY": self.izar(f"keys create --roles {roles}")["key"]}
             line = [IZAR, "projects", "restore", self.project, backup, "--except", "files", *remote]
             done = subprocess.run(line, env=variables, capture_output=True, text=True)
-            self.assertEqual(done.returncode, 1 if error else 0, done.stderr)
+            self.assertEqual(done.returncode, 1, done.stderr)
             self.assertIn(error or "left out", done.stderr + done.stdout)
 
         whole, changed = pathlib.Path(backup).read_bytes(), self.folder / "changed.izarbak"
@@ -252,7 +252,7 @@ class OneSite(Restoring):
         self.assertIn("it has no project later", self.fails(f"projects restore later {backup} --yes"))
         self.izar(f"tenants set {self.project} --context-mib 1")
         self.assertIn("need 3 MiB of storage", self.refusal(backup))
-        self.izar(f"tenants erase {self.project}")
+        self.izar(f"tenants erase {self.project} --yes")
         self.assertIn("was erased after this backup", self.refusal(backup))
         self.assertEqual(names(self.api), [])
 
@@ -273,7 +273,7 @@ class Faults(Restoring):
             add(api, store, (f"{number}.txt", b"aspirin"))
         upload(api, "large.bin", 4 * LARGE)
         before, backup = names(api), self.backup()
-        self.izar(f"projects erase {self.project}")
+        self.izar(f"projects erase {self.project} --yes")
         for stop in (lambda run: run.kill(), lambda _: self.kill(self.leader())):
             count = len(names(api))
             with subprocess.Popen(self.line(backup, "--yes"), stdout=subprocess.DEVNULL) as run:
@@ -314,7 +314,7 @@ class MasterKey(Restoring):
     def test_a_backup_opens_with_the_previous_master_key(self):
         upload(self.api, "a.txt")
         backup = self.backup()
-        self.izar(f"projects erase {self.project}")
+        self.izar(f"projects erase {self.project} --yes")
         old, new = self.folder / "cluster/master.key", self.folder / "new.key"
         new.touch(0o600)
         new.write_text(secrets.token_hex(32))
@@ -373,7 +373,7 @@ class Kms(Restoring):
         self.izar(f"tenants set {self.project} --kms-key ward")
         upload(self.api, "a.txt")
         backup = self.backup()
-        self.izar(f"projects erase {self.project}")
+        self.izar(f"projects erase {self.project} --yes")
         (file,) = new_ids(self.restore(backup)).values()
         self.assertEqual(self.api.files.content(file).read(), b"aspirin")
 
@@ -412,7 +412,7 @@ class TwoSites(Sites, Restoring):
         add(a, store, ("a.txt", b"aspirin"))
         large = upload(a, "large.bin", LARGE)
         backup = self.backup()
-        self.change(f"projects erase {self.project}")
+        self.change(f"projects erase {self.project} --yes")
 
         copy = new_ids(self.restore(backup, f"--only {large.id} --yes"))[large.id]
         self.settle()
@@ -432,5 +432,5 @@ class TwoSites(Sites, Restoring):
             upload(self.openai(self.key, at=B, max_retries=3), "b.txt")
             backup = self.backup(at=B)
             until(lambda: self.izar("sites declare-lost b"))
-            self.assertEqual(outcomes(self.restore(backup)), {"b.txt": "not_deleted"})
+            self.assertEqual(outcomes(self.restore(backup, "--dry-run")), {"b.txt": "not_deleted"})
         until(lambda: names(self.api) == ["b.txt"])

@@ -347,8 +347,8 @@ class Providers(Configured):
         for command in ("history", "turns list", "usage"):
             idle = f"{command} --project {self.project} --model"
             self.assertNotIn("no such model", self.run_izar(f"{idle} {FAR}").stderr)
-        self.assertIn(f"did you mean {FAR}?", self.run_izar(f"turns list --model {FAR[:-1]}").stderr)
-        self.assertIn("chain is a route", self.run_izar("turns list --model chain").stderr)
+        self.assertIn(f"did you mean {FAR}?", self.fails(f"turns list --model {FAR[:-1]}"))
+        self.assertIn("chain is a route", self.fails("turns list --model chain"))
 
     def test_a_failure_before_the_first_token_is_passed_on_and_each_sending_is_recorded(self):
         def late(_):

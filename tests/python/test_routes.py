@@ -311,11 +311,11 @@ class Hosting(Asking, Cluster):
         self.allow()
 
     def allow(self, options=""):
-        self.izar(f"providers allow far {self.project} {options}")
+        self.izar(f"providers allow far {self.project} {options} --yes")
 
     def set_list(self, text):
         (self.folder / "list.txt").write_text(text)
-        self.izar(f"filters set {self.project} {self.folder}/list.txt")
+        self.izar(f"filters set {self.project} {self.folder}/list.txt --yes")
 
     def texts_of_all_clients(self, question):
         """The answers through both packages and the signed API, whole and streamed."""
@@ -594,7 +594,7 @@ class Hosted(Hosting):
         self.izar(f"routes set back down --fallback {self.NAME}")
         once, self.provider.script = {"Idempotency-Key": "once"}, (402, "pay")
         self.records(self.ask("back", headers=once))
-        self.izar("routes set back echo")
+        self.izar("routes set back echo --no-fallback")
         first, second = (self.ask("back", headers=once).json() for _ in range(2))
         self.assertEqual((first["model"], first, len(self.provider.requests)), ("echo", second, 1))
 

@@ -108,7 +108,7 @@ class Indexes(Cluster):
         until(lambda: len(segments(volume, store)) == 3 and not segments(self.folder / "cluster", store))
         self.assertEqual(found(client, store, "quinoa"), ["kept.txt"])
 
-        self.change("tenants erase ward")
+        self.change("tenants erase ward --yes")
         self.wait_for_erasures()
         self.assertEqual(segments(self.folder, store), set())
         self.assertNotIn(store.id.removeprefix("vs_"), os.listdir(self.home(0)))

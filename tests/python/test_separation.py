@@ -72,7 +72,7 @@ class Separation(Cluster):
             self.assertRegex(listed, rf"{json.loads(created.stdout)['id']} +default +{status}")
 
     def test_without_separation_keys_work_as_released_and_the_doctor_says_so(self):
-        self.izar("keys separation off")
+        self.izar("keys separation off --yes")
         self.assertTrue(self.reads(self.izar("keys create --roles audit")))
         self.assertTrue(self.reads(self.call(self.officer, "POST /admin/v1/keys", {}).json()))
         doctor = [IZAR, "doctor", "--socket", self.config(0).with_name("admin.sock")]
@@ -99,5 +99,5 @@ class TwoSites(Sites):
     def test_it_is_on_in_a_new_cluster_and_changes_at_both_sites(self):
         self.settle()
         self.assertEqual([self.izar("keys separation", at)["enabled"] for at in (A, B)], [True, True])
-        self.change("keys separation off", B)
+        self.change("keys separation off --yes", B)
         self.assertFalse(self.izar("keys separation", A)["enabled"])

@@ -89,7 +89,7 @@ class Several(Trial):
         until(ready.exists)
 
         def chat(socket):
-            line = [IZAR, "--socket", socket, "chat", "--key", key, "--once", "hi"]
+            line = [IZAR, "--socket", socket, "chat", "--key", key, "--max-tokens", "4", "--once", "hi"]
             options = {"capture_output": True, "text": True, "timeout": HANG_LIMIT_S}
             return subprocess.run(line, env=self.variables, cwd=self.folder, **options)
 
@@ -105,7 +105,7 @@ class Listening(Trial):
             self.start(*(["--listen", host] if host else []))
             self.assertEqual(httpx.URL(self.ready["endpoint"]).host, host or "127.0.0.1")
             self.assertEqual(self.call("/readyz").status_code, 200)
-            self.assertTrue(self.izar("chat", "--once", "hello"))
+            self.assertTrue(self.izar("chat", "--max-tokens", "4", "--once", "hello"))
             self.stop()
 
     def test_a_browser_finds_the_console_the_controllers_and_the_ca(self):
@@ -194,7 +194,7 @@ class TwoMachines(Trial):
             curl = ("curl", "--fail", "--silent", "--show-error", "--noproxy", "*", "--cacert", self.ready["ca"])
             page = output(*colleague, *curl, "-L", "-H", "Accept: text/html", self.ready["endpoint"])
             self.assertIn("<html", page)
-            self.assertTrue(self.izar("chat", "--once", "hello", wrapper=server))
+            self.assertTrue(self.izar("chat", "--max-tokens", "4", "--once", "hello", wrapper=server))
             listeners = {line.split()[3] for line in output(*server, "ss", "-Hltn").splitlines()}
             exposed = {listener for listener in listeners if not listener.startswith("127.0.0.1:")}
             self.assertEqual(exposed, {f"{bound}:{httpx.URL(self.ready['endpoint']).port}"})

@@ -57,8 +57,7 @@ class Together(Sites):
         self.assertEqual({**copy, "trail": "a"}, original)
         self.assertIn(turn, (self.folder / f"export/{copy['trail']}.jsonl").read_text())
 
-        line = [IZAR, "--socket", self.config(B).with_name("admin.sock"), "sites", "audit", "--first", "999999"]
-        self.assertIn("nothing was checked", subprocess.run(line, capture_output=True, text=True, check=True).stderr)
+        self.assertIn("nothing was checked", self.fails("sites audit --first 999999", B))
 
     def test_weights_cross_the_link_when_the_other_site_needs_them(self):
         def has_weights():
@@ -90,7 +89,7 @@ class Together(Sites):
         self.change(f"models import {ROOT}/tests/golden/qwen3-moe --name small")
         with self.fault(cut=True):
             self.izar("models deploy large --draft small", A)
-            self.izar("models remove small", B)
+            self.izar("models remove small --yes", B)
         until(lambda: self.chat(B, model="large").is_success)
         self.assertEqual(has_weights(), [True])
         self.change("models undeploy large")
@@ -132,7 +131,7 @@ class Together(Sites):
     def test_word_lists_apply_at_both_sites_and_the_last_one_wins(self):
         def set_list(term, at):
             (self.folder / "list.txt").write_text(f"[secret] block\n{term}\n")
-            return self.izar(f"filters set listed {self.folder}/list.txt", at)["version"]
+            return self.izar(f"filters set listed {self.folder}/list.txt --yes", at)["version"]
 
         def statuses(prompt):
             return [self.chat(at, key, messages=[{"role": "user", "content": prompt}]).status_code for at in (A, B)]
@@ -146,7 +145,7 @@ class Together(Sites):
         self.assertEqual([statuses(prompt) for prompt in ("merger", "layoffs", "lawsuit")], [[200, 200], [200, 200], [400, 400]])
         conflicts = [record["what"]["conflict"] for record in self.izar("sites audit")["conflicts"]]
         self.assertIn({"field": "list", "kept": kept, "lost": lost}, conflicts)
-        self.change("filters remove listed", B)
+        self.change("filters remove listed --yes", B)
         self.assertEqual(statuses("lawsuit"), [200, 200])
 
     def test_a_project_name_that_two_tenants_took_shares_no_quota(self):
@@ -177,7 +176,9 @@ class Together(Sites):
             unconfirmed = self.chat(A, keys["available"])
             self.assertEqual((unconfirmed.status_code, self.chat(A, keys["strict"]).status_code), (200, 503))
             self.refused(50301, ward.chat.complete, **HELLO)
-            self.assertEqual(self.izar(f"keys revoke {doomed['id']}")["pending_at"], "b")
+            self.assertIn("site b has not confirmed", self.fails(f"keys revoke {doomed['id']}"))
+            certificate = self.folder / "cluster/pki/a-c1.pem"
+            self.assertIn("site b has not confirmed", self.fails(f"pki revoke {certificate}"))
             self.izar(f"keys set {doomed['id']} --calls-per-day 9", B)
             self.izar("tenants set ward --weight 3 --context-hours 48", A)
             self.izar("tenants set ward --weight 5", B)
@@ -255,9 +256,9 @@ class Together(Sites):
         self.assertGreaterEqual(copy["checkpointed"][1], proof["proofs"][-1]["checkpoint"]["last"])
 
         self.change("audit hold case-7 --reason subpoena")
-        self.assertIn("legal hold", self.fails("contexts remove watched --all", B))
-        self.change("audit release case-7", B)
-        self.change("contexts remove watched --all", B)
+        self.assertIn("legal hold", self.fails("contexts remove watched --all --yes", B))
+        self.change("audit release case-7 --yes", B)
+        self.change("contexts remove watched --all --yes", B)
         self.assertIn("have been erased", self.fails(f"audit texts {request}"))
 
     def test_a_text_that_cannot_be_read_follows_later(self):
@@ -275,7 +276,7 @@ class Together(Sites):
             self.reported(A, context)
             away.rename(file)
         self.client(pair, B).contexts.get(context)
-        self.change("tenants erase clinic")
+        self.change("tenants erase clinic --yes")
 
     def test_a_backlog_of_many_shipments_arrives_whole(self):
         pair = self.pair()

@@ -88,7 +88,7 @@ class Lacks(Pair):
         bed.izar("guards set risk names")
         bed.izar("routes set desk echo --fallback old/m")
         self.wait_for(a=["a/guard/names"], b=["b/guard/names", "b/provider/old/m"])
-        bed.izar("guards remove risk")
+        bed.izar("guards remove risk --yes")
         bed.izar("routes remove desk")
 
         bed.kill("b-agent")

@@ -50,7 +50,7 @@ class Disasters(Sites):
         self.change("models alias old echo")
         backup = self.izar(f"backup --to {self.folder}", B)["kept_as"]
         later = self.client(pair, B).chat.complete(**HELLO)["data"]["context_id"]
-        for words in (f"keys revoke {doomed['id']}", f"keys remove {doomed['id']}", "models unalias old", f"contexts remove default {erased}"):
+        for words in (f"keys revoke {doomed['id']}", f"keys remove {doomed['id']}", "models unalias old", f"contexts remove default {erased} --yes"):
             self.change(words, B)
         trails = len(self.izar("sites audit")["trails"])
 
@@ -142,5 +142,5 @@ class Mistakes(Sites):
                 until(lambda: not self.partner(at)["connected"])
                 self.reported(at, "no answer")
                 self.assertEqual(self.chat(at).status_code, 200)
-            self.assertEqual(self.izar(f"keys revoke {key['id']}", B)["pending_at"], "a")
+            self.assertIn("site a has not confirmed", self.fails(f"keys revoke {key['id']}", B))
         self.assertEqual(self.chat(A, key).status_code, 401)

@@ -11,6 +11,7 @@ import time
 
 import httpx
 from cluster import HELLO, IZAR, until
+from consent import assert_needs_consent
 from sites import A, B, Sites
 from test_batches import chat, codes, has_answered, results, submit
 from waiting import HANG_LIMIT_S
@@ -228,7 +229,7 @@ class Retirement(PlannedStops):
         backup = self.izar(f"backup --to {self.folder}", B)["kept_as"]
         stored_ms = time.time() * 1000
         until(lambda: (self.izar("sites")["recovery_point"]["complete_ms"] or 0) > stored_ms)
-        self.assertIn("--yes", self.fails("sites retire b"))
+        assert_needs_consent([IZAR, "--socket", self.config(A).with_name("admin.sock"), "sites", "retire", "b"])
         self.assertIn("is not the other site", self.fails("sites retire c --yes"))
 
         self.set_faults(cut=True)

@@ -30,7 +30,7 @@ class ReturnedTrails(Sites):
         backup = self.izar(f"backup --to {self.folder}", B)["kept_as"]
         after_backup, erased, of_a = self.ask(B), self.ask(B, doomed), self.ask(A)
         self.settle()
-        self.change("contexts remove gone --all")
+        self.change("contexts remove gone --all --yes")
         self.change("audit hold case-7 --reason court")
         self.izar(f"audit export --to {self.folder}/signs-everything", B)
         self.wait_for_records()
@@ -59,4 +59,5 @@ class ReturnedTrails(Sites):
 
             folder = self.folder / f"evidence{at}"
             self.izar(f"audit export --to {folder}", at)
-            self.assertIn("is intact", subprocess.check_output([IZAR, "audit", "verify", folder], text=True))
+            verify = [IZAR, "audit", "verify", folder, "--key", self.izar("audit key", at)["public_key"]]
+            self.assertIn("is intact", subprocess.check_output(verify, text=True))

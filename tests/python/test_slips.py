@@ -24,29 +24,25 @@ class Operator(Site):
 
 
 class Names(Operator):
-    def test_a_command_says_what_it_did_and_warns_of_a_similar_name(self) -> None:
+    def test_a_command_says_what_it_did_and_refuses_a_similar_name(self) -> None:
         self.izar("models deploy echo --name spare --replicas 0")
         for noun, command, first, second in (
             ("tenant", "tenants set", "--weight 2", "--weight 3"),
             ("project", "projects set", "--tokens-per-day 5", "--tokens-per-day 6"),
             ("route", "routes set", "echo=1 spare=1", "echo=2 spare=1"),
-            ("legal hold", "audit hold", "--reason a", "--reason b"),
         ):
             self.assertIn(f"created {noun} risk\n", self.said(f"{command} risk {first}"))
             self.assertIn(f"{noun} risk is unchanged\n", self.said(f"{command} risk {first}"))
             self.assertIn(f"changed {noun} risk\n", self.said(f"{command} risk {second}"))
-            self.assertIn(f"created {noun} rsik\n", self.said(f"{command} rsik {first}", "did you mean risk"))
+            self.assertIn(f"does not change {noun} risk", self.fails(f"{command} rsik {first}"))
+            self.assertIn(f"created {noun} rsik\n", self.said(f"{command} rsik {first} --yes"))
             self.said(f"{command} rsik {second}")
 
-    def test_a_hold_that_shrinks_or_keeps_nothing_is_noticed(self) -> None:
-        for since, warning in (
-            ("", ""),
-            ("--since 2020-06-01", "kept all records; those before 2020-06-01"),
-            ("--since 2020-01-01", ""),
-            ("--since 2099-01-01", "(?s)kept the records since 2020-01-01.*in the future"),
-        ):
-            self.said(f"audit hold inquiry --reason a {since}", warning)
-        self.izar("audit release inquiry")
+    def test_a_hold_grows_freely_and_must_keep_something(self) -> None:
+        for since in ("--since 2020-06-01", "--since 2020-01-01", "", ""):
+            self.said(f"audit hold inquiry --reason a {since}")
+        self.assertIn("in the future", self.fails("audit hold later --reason a --since 2099-01-01"))
+        self.izar("audit release inquiry --yes")
 
     def test_inspect_and_import_find_the_same_file_in_a_folder(self) -> None:
         folder = self.folder / "downloads"
@@ -64,19 +60,19 @@ class Names(Operator):
         file = self.folder / "words.txt"
         for verb in ("created", "changed"):
             file.write_text(f"[secrets] block\n{verb}\n")
-            self.assertIn(f"{verb} the word list of default", self.said(f"filters set default {file}"))
+            self.assertIn(f"{verb} the word list of default", self.said(f"filters set default {file} --yes"))
         self.izar("models deploy echo --name next --replicas 0")
         self.said("models alias assistant echo")
         self.assertIn("nothing changed", self.said("models alias assistant echo"))
         self.assertIn("no longer of echo", self.said("models alias assistant next"))
-        self.said("models alias asistant next", "did you mean assistant")
+        self.assertIn("does not change alias assistant", self.fails("models alias asistant next"))
 
-    def test_create_warns_of_an_existing_name_and_still_changes_it(self) -> None:
-        for kind, flag, field in (("tenants", "--weight", "weight"), ("projects", "--deadline-ms", "deadline_ms")):
-            self.said(f"{kind} create ward1")
-            self.said(f"{kind} create ward2")
-            changed = self.said(f"--json {kind} create ward1 {flag} 7", "ward1 exists already")
-            self.assertEqual(json.loads(changed)[field], 7)
+    def test_a_name_that_is_plainly_new_and_a_repeat_need_no_consent(self) -> None:
+        for kind, option in (("tenants", "--weight 2"), ("projects", "--models echo --expires never")):
+            for words in ("create ward1", "create ward1", "set ward2", "set team-a", "set team-b"):
+                self.said(f"{kind} {words} {option}")
+            self.said(f"{kind} create taem-a {option}", "did you mean team-a")
+            self.said(f"{kind} set wrad1", "did you mean ward1")
 
     def test_a_refusal_suggests_the_name_that_was_meant(self) -> None:
         key = self.izar("keys create")["id"]
@@ -86,6 +82,7 @@ class Names(Operator):
             ("defualt", "default", "projects remove, projects erase, tenants remove, tenants erase, cache clear"),
             ("defualt", "default", "keys create --project, projects set new --tenant, contexts list"),
             ("defualt", "default", "filters show, filters remove, guards remove, providers deny any"),
+            ("defualt", "default", "audit search --project, usage --tenant, history --project"),
             ("ehco", "echo", "models deploy, models undeploy, models remove, models plan, models logs"),
             ("ehco", "echo", "models alias new, routes set new, models set --idle-after 0"),
             ("fornt", "front", "models unalias, routes remove"),
@@ -102,7 +99,6 @@ class Names(Operator):
             self.assertNotIn("did you mean", self.fails(words))
 
     def test_a_warning_suggests_the_name_that_was_meant(self) -> None:
-        self.said("audit search --project defualt", "did you mean default")
         self.said("keys create --models ehco", "did you mean echo")
         self.said("models import --echo --name tester")
         self.said("models import --echo --name tetser", "did you mean tester")
@@ -151,7 +147,7 @@ class Deployments(Operator):
 
     def test_a_second_value_of_a_label_is_no_alternative(self) -> None:
         done = self.typed("models deploy echo --label rack=r1 --label rack=r2 --dry-run")
-        self.assertIn('"r2" replaces "r1"', done.stderr)
+        self.assertIn("takes one value", done.stderr)
 
     def test_a_deployment_is_changed_by_its_name_and_keeps_its_revision(self) -> None:
         first = self.izar("models import --echo --name base")["revision"]

@@ -78,13 +78,14 @@ class Scripts(Chat):
         self.assertNotIn("max_tokens", self.model.requests[0])
         self.assertEqual(json.loads(self.chat("--json", "Where?")[0]), {"finish_reason": "stop", "content": "Rome."})
 
-    def test_a_cut_or_missing_answer_is_reported_and_exits_with_0(self):
+    def test_a_cut_or_missing_answer_fails_unless_the_users_limit_has_cut_it(self):
         warning = "warning: the answer was cut: it reached --max-tokens 1\n"
         self.assertEqual(self.chat("--max-tokens", "1", "Where?"), ("Rome\n", warning))
         self.model.deltas = [THOUGHT]
-        answer, errors = self.chat("Where?")
+        answer, errors = self.chat("Where?", status=1)
         self.assertEqual(answer, "")
         self.assertIn("no answer", errors)
+        self.assertIn("2 of the questions", self.chat(piped=b"a\nb\n", status=1)[1])
 
     def test_escape_codes_of_a_model_stay_text(self):
         self.model.deltas = [{"reasoning_content": "\x1b]0;a\x07"}, {"content": "\x1b[2J"}]

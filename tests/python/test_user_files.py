@@ -60,7 +60,7 @@ class UserFiles(Cluster):
         typed = "【机密】 block\r\n并购方案，夜莺计划 # 新增\r\n\"内幕 老鼠仓\"\r\n"
         strict = "[机密] block\n并购方案\n夜莺计划\n\"内幕 老鼠仓\"\n"
         file = self.folder / "words.txt"
-        self.addCleanup(self.izar, "filters remove default")
+        self.addCleanup(self.izar, "filters remove default --yes")
         file.write_bytes(typed.encode("gbk"))
         self.assertIn("--encoding GBK", self.fails(f"filters set default {file}"))
         file.write_bytes("[secret] block\n保本保息\n内幕交易\n并购方案\n".encode("gbk"))
@@ -68,7 +68,7 @@ class UserFiles(Cluster):
         self.assertIn("looks like GBK", misread.stderr)
         for encoding, options in (("gbk", ["--encoding", "gbk"]), ("utf-16", [])):
             file.write_bytes(typed.encode(encoding))
-            self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file, *options).stderr)
+            self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file, "--yes", *options).stderr)
             self.assertEqual(self.izar("filters show default")["text"], strict)
 
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))

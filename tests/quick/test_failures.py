@@ -78,7 +78,7 @@ class LostSite(Dev):
         self.assertEqual(until(at_b.say), said)
         second = at_b.call("POST /v1/responses", question | {"previous_response_id": first["id"]})
         self.assertGreater(second["usage"]["input_tokens"], first["usage"]["total_tokens"])
-        self.izar(f"keys revoke {key['id']}", "b-c1")
+        self.assertRaisesRegex(Refused, "site a has not confirmed", self.izar, f"keys revoke {key['id']}", "b-c1")
 
         self.set_faults()
         until(lambda: "a-c1" in self.processes("controller"))

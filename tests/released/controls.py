@@ -71,7 +71,7 @@ class Controls:
         is_withdrawn = self.weight % 2 == 0
         testbed.api(self.key, f"POST {self.document}/{'withdraw' if is_withdrawn else 'reinstate'}", node=node)
         testbed.izar(f"routes weights chat stopped={self.weight}", node)
-        testbed.izar(f"guards set trial names {'--fail-open' if fails_open else ''}", node)
+        testbed.izar(f"guards set trial names --fail-open={str(fails_open).lower()}", node)
         # The provider counts five tokens, so every controller must record that it has truncated this prompt.
         # Only a controller of 0.5.0 delivers the answer.
         is_old = testbed.run(testbed.programs[node] / "izar-controller", "--version").split()[-1] == "0.5.0"

@@ -38,7 +38,7 @@ def install_site_b_long_ago(testbed: Testbed) -> None:
     testbed.issue_certificates()
     testbed.start("b-c1")
     testbed.until("the long stop to be noticed", lambda: not testbed.admin("clock", "b-c1")["confirmed"])
-    confirm = f"clock confirm {time.strftime('%Y-%m-%dT%H:%MZ', time.gmtime())}"
+    confirm = f"clock confirm {time.strftime('%Y-%m-%dT%H:%MZ', time.gmtime())} --yes"
     testbed.until("the confirmation", lambda: testbed.izar(confirm, "b-c1"))
     testbed.until("the expiry", lambda: testbed.admin("audit search --event trail_expired", "b-c1")["records"])
     testbed.stop("b-c1")
@@ -141,7 +141,7 @@ def add_guards(recording: Recording) -> None:
         "guards set support names --answers",
         "guards set idle names --fail-open",
         "guards set research names",
-        "guards remove research",
+        "guards remove research --yes",
     ):
         testbed.izar(line)
 

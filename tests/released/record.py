@@ -193,11 +193,11 @@ class Recorder(Recording):
             "models alias other missing",
             "models deploy echo --name assistant",
             "models unalias missing",
-            "models undeploy echo",
-            "models remove tiny",
+            "models undeploy echo --yes",
+            "models remove tiny --yes",
             "filters remove desk",
             "audit release missing",
-            "models undeploy stopped",
+            "models undeploy stopped --yes",
             "routes set echo busy",
             "routes set circle canary",
             "routes remove missing",
@@ -318,7 +318,10 @@ class Recorder(Recording):
         self.settle()
         export_trails(self.testbed, "b-c1", self.ids["audit key"]).rename(self.testbed.folder / "export-b")
         self.testbed.stop("b-agent", "b-c1")
-        self.testbed.izar(f"keys revoke {self.ids['revoked']}")
+        try:
+            self.testbed.izar(f"keys revoke {self.ids['revoked']}")
+        except Failure as failure:
+            assert "site b has not confirmed" in str(failure), failure
         self.read("revoked", "/v1/models")
         self.respond("desk")
         self.testbed.izar("routes weights canary echo=50 busy=50")

@@ -169,7 +169,7 @@ class Build:
         # The word list finds something in the prompt, and in its answer.
         first_word = self.complete().raise_for_status().json()["choices"][0]["text"].split()[0]
         (testbed.folder / "words.txt").write_text(f"[greetings] flag\nhello\n{first_word}\n")
-        testbed.izar("filters set default words.txt", NODE)
+        testbed.izar("filters set default words.txt --yes", NODE)
         testbed.izar("projects set default --cache repeatable --deadline-ms 300000", NODE)
         self.complete(model="chat", prompt="routed").raise_for_status()
 
@@ -184,9 +184,9 @@ class Build:
         self.complete(prompt="too late")
         testbed.izar("projects set default --deadline-ms 300000", NODE)
 
-        testbed.izar("guards set default absent", NODE)
+        testbed.izar("guards set default absent --answers=false --yes", NODE)
         self.complete(prompt="unguarded")
-        testbed.izar("guards remove default", NODE)
+        testbed.izar("guards remove default --yes", NODE)
 
     def page_with_used_quotas(self) -> str | None:
         """Returns the metrics, or None if a new day has begun meanwhile."""

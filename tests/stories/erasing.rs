@@ -56,7 +56,7 @@ fn an_erasure_lists_everything_and_asks_at_a_terminal() {
         ("contexts remove default --all", "It cannot be undone."),
         ("tune remove any", from_backup),
     ] {
-        person(words, "n", "nothing was erased");
+        person(words, "n", "nothing was changed");
         person(words, "n", warning);
     }
     let dry_run = || script("tenants erase default --dry-run");
@@ -69,7 +69,7 @@ fn an_erasure_lists_everything_and_asks_at_a_terminal() {
     until_true("audited texts to be listed", || {
         dry_run().contains("texts of project default (under a legal hold")
     });
-    script("audit release case");
+    script("audit release case --yes");
 
     person(
         "tenants erase default",

@@ -556,7 +556,7 @@ fn a_removed_model_leaves_no_file_on_any_controller_or_agent() {
     // The configuration, the weights and the tokenizer.
     wait_for_files(3);
 
-    let refused = admin.run(&["models", "remove", "org/Tiny"]);
+    let refused = admin.run(&["models", "remove", "org/Tiny", "--yes"]);
     assert!(
         !refused.success && refused.stderr.contains("is used by org/Tiny"),
         "{}",
@@ -564,7 +564,9 @@ fn a_removed_model_leaves_no_file_on_any_controller_or_agent() {
     );
     admin.json(&["models", "undeploy", "org/Tiny"]).unwrap();
     until("its last worker to end", || {
-        admin.json(&["models", "remove", "org/Tiny"]).map(drop)
+        admin
+            .json(&["models", "remove", "org/Tiny", "--yes"])
+            .map(drop)
     });
     wait_for_files(0);
     assert_eq!(listed().unwrap()["models"], json!([]));

@@ -81,7 +81,7 @@ fn indexing_and_erasing_resume_after_a_kill_while_the_others_serve() {
         site.admin(1).json(&["level"]).unwrap()["level"] == NEWEST_FEATURE_LEVEL
     });
     site.admin(1)
-        .json(&["contexts", "remove", "default", "--all"])
+        .json(&["contexts", "remove", "default", "--all", "--yes"])
         .unwrap();
     let listed = site
         .admin(2)

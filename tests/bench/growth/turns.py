@@ -128,7 +128,7 @@ def join(cluster: Cluster, number: int) -> float:
         try:
             until("its vote", lambda: stage() == "voting" or joiner.poll() is not None, pause=0.5)
             peak_mib = status_mib(joiner.pid, "VmHWM")
-            cluster.admin(f"controllers remove {node}")
+            cluster.admin(f"controllers remove {node} --yes")
             until("its removal", lambda: stage() is None)
         finally:
             joiner.kill()
@@ -153,7 +153,7 @@ def erase(cluster: Cluster, project: str) -> dict[str, float]:
     def work() -> float:
         time.sleep(1)
         began = time.monotonic()
-        cluster.admin(f"contexts remove {project} --all")
+        cluster.admin(f"contexts remove {project} --all --yes")
         until("the erasure", lambda: cluster.admin("contexts erasures")["log_purged"], pause=2)
         return time.monotonic() - began
 

@@ -63,7 +63,7 @@ def a_full_disk_while_the_partner_is_away_loses_nothing(proof):
     proof.servers.black_out(CONTROLLERS)
     sh(f"systemctl stop {UNITS} && cp -a {state} /root/state && mount -t tmpfs -o size=400m izar {state} && cp -a /root/state/. {state} && {start}")
     key = until("it decides alone", lambda: json.loads(sh("izar --json keys create")))["id"]
-    sh(f"izar keys revoke {key}")
+    sh(f"izar keys revoke {key} 2>&1 | grep 'has not confirmed'")
     # The controller's files have spare room and can shrink, so the disk is filled before every round of writes.
     write = (
         f"cat /dev/zero >>{state}/full; timeout 5 sh -c 'while izar keys create; do :; done' >/dev/null; "

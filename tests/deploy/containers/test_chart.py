@@ -340,7 +340,7 @@ class Pods(unittest.TestCase):
 
         revision = tiny()["revision"]
         self.izar("models", "undeploy", "tiny")
-        until("its last worker has ended", lambda: self.izar("models", "remove", revision) or True)
+        until("its last worker has ended", lambda: self.izar("models", "remove", revision, "--yes") or True)
         self.assertIn("is registered", deploy())
         self.izar("models", "undeploy", "tiny")
 

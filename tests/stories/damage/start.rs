@@ -60,7 +60,7 @@ fn damage_after_a_restore_brings_back_nothing_that_was_erased() {
     let kept = site.path("kept");
     let config = site.config("c1");
     let before = admin.json(&["backup", "--to", text(&kept)]).unwrap();
-    admin.json(&["tenants", "erase", "default"]).unwrap();
+    admin.json(&["tenants", "erase", "default", "-y"]).unwrap();
     admin.json(&["backup", "--to", text(&kept)]).unwrap();
     site.stop("c1");
     std::fs::remove_dir_all(site.data("c1")).unwrap();

@@ -22,7 +22,7 @@ fn damaged_texts_are_fetched_from_another_controller() {
     }
 
     site.admin(1)
-        .json(&["tenants", "erase", "default"])
+        .json(&["tenants", "erase", "default", "--yes"])
         .unwrap();
     until_true("the erasure to leave no file", || {
         files(&folder, ".texts").is_empty()

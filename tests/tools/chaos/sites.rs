@@ -182,7 +182,7 @@ impl<'a> Disasters<'a> {
             izar(
                 admin,
                 &format!(
-                    "contexts remove default {}",
+                    "contexts remove default {} --yes",
                     erased.replace("/v1/responses/resp_", "ctx_")
                 ),
             )?;
@@ -297,8 +297,11 @@ impl<'a> Disasters<'a> {
     }
 }
 
+/// Returns the key also if the command has failed because the revocation is pending at the other site.
 fn revoke(admin: &Admin, key: &Value) -> Result<Value> {
-    izar(admin, &format!("keys revoke {}", text(&key["id"])))
+    let done = admin.run(&["--json", "keys", "revoke", text(&key["id"])]);
+    ensure!(!done.stdout.is_empty(), "{}", done.stderr);
+    Ok(serde_json::from_str(&done.stdout)?)
 }
 
 fn izar(admin: &Admin, words: &str) -> Result<Value> {

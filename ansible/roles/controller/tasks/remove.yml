@@ -18,7 +18,7 @@
       when: not ansible_check_mode
 
     - name: Take it out of its site
-      ansible.builtin.command: izar controllers remove {{ cluster_node }}
+      ansible.builtin.command: izar controllers remove {{ cluster_node }} --yes
       register: controller_taken_out
       changed_when: true
       delegate_to: "{{ controller_speaker | default(inventory_hostname, true) }}"
