@@ -147,8 +147,9 @@ export const SENTENCES = {
   "the {0} is protected by a password; upload a copy without one": "文件有密码保护，请上传不带密码的副本",
   "the PDF has no text, so it is probably a scan; add it to a knowledge base that has a `vision_model`, or run it through OCR first":
     "该 PDF 没有文字，可能是扫描件。请使用配有视觉模型的知识库，或先做 OCR",
-  "the PDF's fonts do not say which characters they show; run it through OCR first":
-    "无法根据该 PDF 的字体确定字符，请先做 OCR",
+  "the PDF's fonts do not say which characters they show; add it to a knowledge base that has a `vision_model`, or run it through OCR first":
+    "无法根据该 PDF 的字体确定字符。请使用配有视觉模型的知识库，或先做 OCR",
+  "a vision model cannot read an OFD file; convert it to PDF first": "视觉模型无法识别 OFD 文件，请先转换为 PDF",
   "the file is a picture; add it to a knowledge base that has a `vision_model`, or run it through OCR first":
     "该文件是图片。请使用配有视觉模型的知识库，或先做 OCR",
   "the file is {0}; a knowledge base takes PDF, OFD, Word, Excel, PowerPoint, email, CSV, JSON, XML, HTML, Markdown and text":

@@ -91,6 +91,8 @@ pub enum ScannedPagePolicy {
     Omit,
     /// They are listed in [`DocumentContent::scans`].
     List,
+    /// Every page of a PDF is listed, and its own text is left out: forced OCR.
+    ListAll,
 }
 
 /// A paragraph, an item of a list, or a row of a table.
@@ -129,8 +131,12 @@ pub enum Error {
         "the PDF has no text, so it is probably a scan; add it to a knowledge base that has a `vision_model`, or run it through OCR first"
     )]
     Scanned,
-    #[error("the PDF's fonts do not say which characters they show; run it through OCR first")]
+    #[error(
+        "the PDF's fonts do not say which characters they show; add it to a knowledge base that has a `vision_model`, or run it through OCR first"
+    )]
     UnmappedFonts,
+    #[error("a vision model cannot read an OFD file; convert it to PDF first")]
+    OcrOfOfd,
     #[error(
         "the file is a picture; add it to a knowledge base that has a `vision_model`, or run it through OCR first"
     )]
@@ -231,6 +237,9 @@ fn read_blocks(
         Some(DocumentFormat::Xlsx) => xlsx::read(file, warnings),
         Some(DocumentFormat::Pptx) => pptx::read(file, warnings),
         Some(DocumentFormat::Xls) => xls::read(file, warnings),
+        Some(DocumentFormat::Ofd) if scan_policy == ScannedPagePolicy::ListAll => {
+            Err(Error::OcrOfOfd)
+        }
         Some(DocumentFormat::Ofd) => ofd::read(file, warnings),
         Some(DocumentFormat::Mail) => mail::read(file, warnings),
         Some(DocumentFormat::Msg) => mail::outlook::read(file, warnings),

@@ -96,6 +96,8 @@ pub(super) fn read(
             pages.push(
                 body.draw_page(entry, warnings)?,
                 ScannedPagePolicy::Omit,
+                // Its pictures are not decoded.
+                |_| false,
                 warnings,
             );
         }

@@ -4,8 +4,8 @@
 //! them, `watermark` sets aside what is no content, `drawn_formatting` applies the lines that change a text,
 //! `footnotes` finds footnotes, `spans` joins glyphs, `grid`, `numeric_tables` and `borderless` find tables, and
 //! `columns` and `layout` the order of reading. `page_flow` then joins the pages, with their `headings`. Positions are
-//! in points, from the top left. `raster` makes the picture of a scanned page, if `image_integrity` finds all of its
-//! data.
+//! in points, from the top left. `page_evidence` decides which pages are scans, and `raster` makes their pictures, if
+//! `image_integrity` finds all of their data.
 
 mod borderless;
 mod captions_below;
@@ -25,6 +25,7 @@ mod image_integrity;
 mod layout;
 mod narrow_columns;
 mod numeric_tables;
+mod page_evidence;
 mod page_flow;
 mod raster;
 mod recorder;
@@ -47,18 +48,19 @@ use super::{Error, ScannedPagePolicy, damaged};
 use crate::image::DecodedPicture;
 use fonts::PdfFontCache;
 use headings::BookmarkIndex;
+use page_evidence::{Legibility, PageContent, PageEvidence};
 use page_flow::{PageElementRole, PageLayout, PdfPageElement};
+use raster::PaleText;
 pub(super) use recorder::RecordedPageContent;
 use spans::LayoutPiece;
 pub(super) use spans::PageGlyph;
 pub(super) use spans::is_chinese;
 
-/// A scanner's stamp, or a page number and a running title, has fewer characters.
-const MAX_SCANNER_STAMP_CHARS: usize = 40;
+/// The resolution at which hidden text is compared with the ink of its page: A4 at 72 dots an inch.
+const INK_COMPARISON_PAGE_PIXELS: f64 = 5e5;
 
-/// A picture that fills most of a page is a scan if fewer characters are typed on it: the lines of an
-/// archive or a fax server, or the entries in a form.
-const MAX_TYPED_CHARS_ON_SCAN: usize = 400;
+/// The most pages of a file for which that is done, because each must be decoded. Later ones count as scans.
+const MAX_INK_COMPARISON_PAGES: usize = 200;
 
 /// The pages that have been read. Any format that places its characters on pages can use it.
 #[derive(Default)]
@@ -70,16 +72,7 @@ pub(super) struct PageLayoutCollector {
     stamps: Vec<String>,
 }
 
-/// What distinguishes a scanned page from a typed one.
-struct ScannedPageEvidence {
-    character_count: usize,
-    /// The share of the page that pictures cover.
-    picture_coverage: f64,
-    has_outlined_text: bool,
-    has_ocr_text: bool,
-}
-
-/// With `ScannedPagePolicy::List`, it adds the numbers of scanned pages to `scanned_pages`.
+/// It adds the numbers of the pages that a vision model has to read to `scanned_pages`.
 pub(super) fn read(
     file: &[u8],
     scan_policy: ScannedPagePolicy,
@@ -93,10 +86,18 @@ pub(super) fn read(
         bookmarks: BookmarkIndex::read(&pdf),
         ..PageLayoutCollector::default()
     };
+    let mut compared_pages = 0;
     for (number, page) in (1..).zip(pdf.pages().iter()) {
         warnings.page = Some(number);
         let drawing = recorder::record_page(page, &cache, &mut fonts, warnings);
-        if pages.push(drawing, scan_policy, warnings) {
+        let area = drawing.page_area;
+        let glyphs_cover_ink = |glyphs: &[PageGlyph]| {
+            compared_pages += 1;
+            compared_pages <= MAX_INK_COMPARISON_PAGES
+                && raster::rasterize_page(page, &cache, INK_COMPARISON_PAGE_PIXELS, PaleText::Omit)
+                    .is_some_and(|picture| page_evidence::glyphs_cover_ink(glyphs, area, &picture))
+        };
+        if pages.push(drawing, scan_policy, glyphs_cover_ink, warnings) {
             scanned_pages.push(number);
         }
     }
@@ -110,7 +111,9 @@ pub(super) fn read(
         Err(damaged("PDF", "none of its pages can be read"))
     } else if stamps.len() == pdf.pages().len() && stamps.iter().all(|stamp| *stamp == stamps[0]) {
         Err(Error::Scanned)
-    } else if 2 * warnings.count(WarningKind::UnmappedCharacters) > *character_count {
+    } else if scanned_pages.is_empty()
+        && 2 * warnings.count(WarningKind::UnmappedCharacters) > *character_count
+    {
         Err(Error::UnmappedFonts)
     } else {
         pages.finish(warnings)
@@ -118,41 +121,74 @@ pub(super) fn read(
 }
 
 impl PageLayoutCollector {
-    /// Reads the next page, and returns whether a vision model has to read it too.
+    /// Reads the next page, and returns whether a vision model has to read it too. `glyphs_cover_ink` tells whether
+    /// the page's text lies where its picture has ink.
     pub fn push(
         &mut self,
-        drawing: RecordedPageContent,
+        mut drawing: RecordedPageContent,
         scan_policy: ScannedPagePolicy,
+        glyphs_cover_ink: impl FnOnce(&[PageGlyph]) -> bool,
         warnings: &mut WarningCollector,
     ) -> bool {
-        let characters = drawing.glyphs.iter().map(|glyph| glyph.c);
-        let mut text: String = characters.filter(|c| *c != ' ').collect();
-        self.character_count += text.chars().count();
-        count_doubtful_characters(&text, warnings);
+        self.character_count += drawing.glyphs.iter().filter(|glyph| glyph.c != ' ').count();
+        let watermarks = watermark::extract(&mut drawing.glyphs);
+        let evidence = PageEvidence::of(&drawing, !watermarks.is_empty(), glyphs_cover_ink);
+        let is_listed = match scan_policy {
+            ScannedPagePolicy::Omit => false,
+            ScannedPagePolicy::List => evidence.needs_vision_model(),
+            ScannedPagePolicy::ListAll => true,
+        };
+        let is_text_replaced = scan_policy == ScannedPagePolicy::ListAll
+            || (is_listed && evidence.legibility == Legibility::MostlyGarbled);
 
-        let evidence = ScannedPageEvidence::of(&drawing, &text);
-        let is_listed = scan_policy == ScannedPagePolicy::List
-            && evidence
-                .warning_kind()
-                .is_some_and(|kind| evidence.needs_vision_model(kind));
-        if let Some(kind) = evidence.warning_kind().filter(|_| !is_listed) {
-            warnings.add(kind, 1);
-            if evidence.is_only_scan(kind) {
-                text.retain(char::is_alphabetic);
-                self.stamps.push(text);
-            }
+        let glyphs = &mut drawing.glyphs;
+        if evidence.legibility != Legibility::Legible {
+            mark_garbled_lines(glyphs);
         }
+        if is_listed {
+            // The model's text takes the place of these.
+            glyphs.retain(|glyph| {
+                let is_replaced = is_text_replaced || glyph.is_removed || glyph.is_invisible;
+                !(is_replaced && glyph.is_in_picture())
+            });
+        } else {
+            self.warn_of_pictures(&evidence, glyphs, warnings);
+        }
+        count_doubtful_characters(glyphs, &watermarks, &evidence, warnings);
+        glyphs.retain(|glyph| !glyph.is_removed);
+
         // Which text or table a scan continues or begins is unknown here.
-        let is_scan = evidence.picture_coverage > 0.5
-            && evidence
-                .warning_kind()
-                .is_some_and(|kind| evidence.needs_vision_model(kind));
-        let stands_alone = is_scan || is_slide(drawing.page_area);
+        let stands_alone = is_text_replaced
+            || (evidence.is_scan() && evidence.is_mostly_picture)
+            || is_slide(drawing.page_area);
         self.pages.push(PageLayout {
             stands_alone,
-            ..read_page(drawing, warnings)
+            ..read_page(drawing, watermarks, warnings)
         });
         is_listed
+    }
+
+    /// Names a page whose pictures no vision model reads.
+    fn warn_of_pictures(
+        &mut self,
+        evidence: &PageEvidence,
+        glyphs: &[PageGlyph],
+        warnings: &mut WarningCollector,
+    ) {
+        match evidence.content {
+            PageContent::Text => {}
+            PageContent::TextWithPictures | PageContent::AnnotatedScan => {
+                warnings.add(WarningKind::Pictures, 1)
+            }
+            PageContent::Scan => {
+                warnings.add(WarningKind::ScannedPages, 1);
+                if evidence.is_mostly_picture || glyphs.iter().all(|glyph| glyph.c == ' ') {
+                    let letters = glyphs.iter().map(|glyph| glyph.c);
+                    self.stamps
+                        .push(letters.filter(|c| c.is_alphabetic()).collect());
+                }
+            }
+        }
     }
 
     pub fn finish(self, warnings: &mut WarningCollector) -> Result<Vec<ParsedBlock>, Error> {
@@ -166,10 +202,22 @@ pub(super) fn render_page(
     page: u32,
     max_pixels: f64,
 ) -> Result<DecodedPicture, Error> {
-    let pdf = open(file, &mut WarningCollector::default())?;
+    let mut warnings = WarningCollector::default();
+    let pdf = open(file, &mut warnings)?;
     let cache = InterpreterCache::new();
     let found = pdf.pages().get(page as usize - 1);
-    let picture = found.and_then(|found| raster::rasterize_page(found, &cache, max_pixels));
+    let picture = found.and_then(|found| {
+        // A watermark's text is stored already, and a model that copies its tiles seems to loop.
+        let mut fonts = PdfFontCache::new(&pdf);
+        let mut glyphs = recorder::record_page(found, &cache, &mut fonts, &mut warnings).glyphs;
+        let has_watermark = !watermark::extract(&mut glyphs).is_empty();
+        let pale_text = if has_watermark && !glyphs.iter().any(|glyph| glyph.is_pale) {
+            PaleText::Omit
+        } else {
+            PaleText::Draw
+        };
+        raster::rasterize_page(found, &cache, max_pixels, pale_text)
+    });
     picture.ok_or_else(|| damaged("PDF", format!("the scan on page {page} cannot be decoded")))
 }
 
@@ -216,50 +264,35 @@ fn open(file: &[u8], warnings: &mut WarningCollector) -> Result<Pdf, Error> {
     Ok(pdf)
 }
 
-fn count_doubtful_characters(text: &str, warnings: &mut WarningCollector) {
-    warnings.add(
-        WarningKind::UnmappedCharacters,
-        text.matches(UNKNOWN_CHAR).count(),
-    );
-    warnings.add(WarningKind::RightToLeft, text.matches(|c| matches!(c, '\u{590}'..='\u{8ff}' | '\u{fb1d}'..='\u{fdcf}' | '\u{fe70}'..='\u{fefc}')).count());
+/// Marks the lines in which most characters are unknown as removed.
+fn mark_garbled_lines(glyphs: &mut [PageGlyph]) {
+    for line in glyphs.chunk_by_mut(|a, b| a.is_followed_by(b)) {
+        if 2 * line.iter().filter(|glyph| glyph.c == UNKNOWN_CHAR).count() > line.len() {
+            line.iter_mut().for_each(|glyph| glyph.is_removed = true);
+        }
+    }
 }
 
-impl ScannedPageEvidence {
-    fn of(drawing: &RecordedPageContent, text: &str) -> Self {
-        Self {
-            character_count: text.chars().count(),
-            picture_coverage: drawing.pictures.iter().map(Rect::area).sum::<f64>()
-                / drawing.page_area.area(),
-            // Text that was converted to outlines has about ten curves a character.
-            has_outlined_text: drawing.curve_count > 1000,
-            has_ocr_text: drawing.has_ocr_text,
-        }
+fn count_doubtful_characters(
+    glyphs: &[PageGlyph],
+    watermarks: &[String],
+    evidence: &PageEvidence,
+    warnings: &mut WarningCollector,
+) {
+    let watermarks = watermarks.iter().flat_map(|text| text.chars());
+    for c in glyphs.iter().map(|glyph| glyph.c).chain(watermarks) {
+        let kind = match c {
+            UNKNOWN_CHAR => WarningKind::UnmappedCharacters,
+            '\u{590}'..='\u{8ff}' | '\u{fb1d}'..='\u{fdcf}' | '\u{fe70}'..='\u{fefc}' => {
+                WarningKind::RightToLeft
+            }
+            _ if evidence.is_founder_letter(c) => WarningKind::FounderLetters,
+            _ => continue,
+        };
+        warnings.add(kind, 1);
     }
-
-    /// The warning that the page gets if no vision model reads it.
-    fn warning_kind(&self) -> Option<WarningKind> {
-        let is_covered = |share| self.picture_coverage > share || self.has_outlined_text;
-        if self.has_ocr_text {
-            None
-        } else if self.character_count == 0
-            || (self.character_count < MAX_SCANNER_STAMP_CHARS && is_covered(0.03))
-        {
-            Some(WarningKind::ScannedPages)
-        } else {
-            is_covered(0.08).then_some(WarningKind::Pictures)
-        }
-    }
-
-    fn needs_vision_model(&self, kind: WarningKind) -> bool {
-        kind == WarningKind::ScannedPages
-            || (self.character_count < MAX_TYPED_CHARS_ON_SCAN && self.picture_coverage > 0.5)
-    }
-
-    /// Whether the page is nothing but a scan, perhaps with a stamp.
-    fn is_only_scan(&self, kind: WarningKind) -> bool {
-        kind == WarningKind::ScannedPages
-            && (self.character_count == 0 || self.picture_coverage > 0.5)
-    }
+    let has_ocr_text = glyphs.iter().any(|glyph| glyph.is_invisible);
+    warnings.add(WarningKind::OcrText, has_ocr_text.into());
 }
 
 /// Slides have the shape of a screen, which no paper has.
@@ -270,12 +303,15 @@ fn is_slide(page: Rect) -> bool {
         .any(|ratio| (page.width() / page.height() - ratio).abs() < 0.01)
 }
 
-fn read_page(mut drawing: RecordedPageContent, warnings: &mut WarningCollector) -> PageLayout {
+fn read_page(
+    mut drawing: RecordedPageContent,
+    watermarks: Vec<String>,
+    warnings: &mut WarningCollector,
+) -> PageLayout {
     let mut page = PageLayout {
         area: drawing.page_area,
         ..PageLayout::default()
     };
-    let watermarks = watermark::extract(&mut drawing.glyphs);
     vertical_text::rotate_stacked_glyphs(&mut drawing.glyphs);
     for (layer, (mut glyphs, rules)) in drawing.into_layers().into_iter().enumerate() {
         if layer == 0 {

@@ -21,7 +21,7 @@ const MAX_OCR_PAGE_PIXELS: f64 = 4e6;
 const INK_TILE_SIDE_PIXELS: usize = 4;
 
 /// By how much, out of 255, a tile with ink differs from the paper.
-const MIN_INK_CONTRAST: u32 = 24;
+const MIN_INK_CONTRAST: usize = 24;
 
 /// A blank page has ink in at most one of this many tiles: on A4, less than a digit.
 const BLANK_PAGE_MIN_TILES_PER_INKED_TILE: usize = 20_000;
@@ -50,6 +50,13 @@ pub enum OcrPageResult {
     Blank,
     /// Its picture cannot be decoded.
     Damaged,
+}
+
+/// A small square of a page's picture, by the pixel at its centre.
+pub(super) struct InkTile {
+    pub x: usize,
+    pub y: usize,
+    pub has_ink: bool,
 }
 
 /// Returns a page of a PDF or an image file as a PNG, or `None` if it is blank. `page` counts from 1.
@@ -129,12 +136,19 @@ fn has_repetition_loop(text: &[char]) -> bool {
     })
 }
 
-/// Leaves out the outer 2 %, where a scanner's lid and the edge of the sheet cast shadows.
 fn is_blank(picture: &DecodedPicture) -> bool {
+    let tiles = measure_ink(picture);
+    let inked = tiles.iter().filter(|tile| tile.has_ink).count();
+    inked <= tiles.len() / BLANK_PAGE_MIN_TILES_PER_INKED_TILE
+}
+
+/// Leaves out the outer 2 %, where a scanner's lid and the edge of the sheet cast shadows.
+pub(super) fn measure_ink(picture: &DecodedPicture) -> Vec<InkTile> {
     let width = picture.size.width as usize;
     let height = picture.size.height as usize;
     let starts = |side: usize| (side / 50..side - side / 50).step_by(INK_TILE_SIDE_PIXELS);
     let mut histogram = [0_usize; 256];
+    let mut levels = Vec::new();
     for top in starts(height) {
         for left in starts(width) {
             let rows = INK_TILE_SIDE_PIXELS.min(height - top);
@@ -145,15 +159,17 @@ fn is_blank(picture: &DecodedPicture) -> bool {
                     sum += usize::from(*sample);
                 }
             }
-            histogram[sum / (3 * rows * columns)] += 1;
+            let level = sum / (3 * rows * columns);
+            histogram[level] += 1;
+            levels.push((left + columns / 2, top + rows / 2, level));
         }
     }
 
-    let levels = || (0_u32..).zip(histogram);
-    let paper = levels()
-        .max_by_key(|(_, count)| *count)
-        .map_or(0, |(level, _)| level);
-    let inked = levels().filter(|(level, _)| level.abs_diff(paper) > MIN_INK_CONTRAST);
-    inked.map(|(_, count)| count).sum::<usize>()
-        <= histogram.iter().sum::<usize>() / BLANK_PAGE_MIN_TILES_PER_INKED_TILE
+    let paper = (0..histogram.len()).max_by_key(|level| histogram[*level]);
+    let to_tile = |(x, y, level): (usize, usize, usize)| InkTile {
+        x,
+        y,
+        has_ink: level.abs_diff(paper.unwrap_or(0)) > MIN_INK_CONTRAST,
+    };
+    levels.into_iter().map(to_tile).collect()
 }

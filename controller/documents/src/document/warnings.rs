@@ -29,6 +29,8 @@ pub(super) enum WarningKind {
     UnreadPages,
     ScannedPages,
     UnmappedCharacters,
+    FounderLetters,
+    OcrText,
     UndecodableBytes,
     RightToLeft,
     UnclearLayout,
@@ -186,6 +188,17 @@ impl WarningKind {
                 counted: "characters that their font does not identify",
                 advice: "export the file with other fonts, or run it through OCR",
             },
+            Self::FounderLetters => WarningWording {
+                code: "founder_letters",
+                counted: "Latin letters that Founder's typesetting declares as Chinese characters",
+                advice: "searches miss them, so have a `vision_model` read the file, with --ocr",
+            },
+            Self::OcrText => WarningWording {
+                code: "ocr_text",
+                counted: "pages with hidden text from another program's OCR",
+                advice: "check it with `izar knowledge read`, and if it is wrong, \
+                         have a `vision_model` read the file, with --ocr",
+            },
             Self::UndecodableBytes => WarningWording {
                 code: "undecodable_bytes",
                 counted: "bytes that are invalid in the file's encoding",
@@ -250,7 +263,7 @@ impl WarningKind {
             Self::Pictures => WarningWording {
                 code: "pictures",
                 counted: "pictures that may hold text",
-                advice: "any text in them needs OCR; a `vision_model` reads only pages with little typed text",
+                advice: "any text in them needs OCR; a `vision_model` reads pages with much typed text only with --ocr",
             },
             Self::Comments => WarningWording {
                 code: "comments",

@@ -151,7 +151,7 @@ impl<'a> OfdPageRecorder<'a> {
                 OfdInkShade::Pale | OfdInkShade::Dark => true,
             };
             if is_visible && self.drawing.page_area.contains(glyph.centre) {
-                self.drawing.has_ocr_text |= ink == OfdInkShade::None;
+                glyph.is_invisible = ink == OfdInkShade::None;
                 glyph.is_pale = ink == OfdInkShade::Pale;
                 self.drawing.glyphs.push(glyph);
             } else {

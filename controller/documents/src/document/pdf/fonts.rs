@@ -230,6 +230,16 @@ pub(super) fn push_normalized(c: char, text: &mut String) {
     }
 }
 
+impl PdfFont {
+    /// Whether a glyph can be drawn. The substitutes for fonts that are not embedded have only Western characters.
+    pub fn has_shape(&self, glyph: &Glyph<'_>) -> bool {
+        let Glyph::Outline(glyph) = glyph else {
+            return true;
+        };
+        glyph.glyph_id().to_u32() != 0 && (self.program.is_some() || glyph.char_code() <= 0xff)
+    }
+}
+
 impl FallbackUnicodeMap {
     fn lookup(&self, glyph: &OutlineGlyph) -> Option<BfString> {
         // hayro does not say which font dictionary a glyph comes from, so all of them have to agree.

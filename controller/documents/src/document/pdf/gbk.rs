@@ -29,7 +29,10 @@ pub(super) fn decode(glyphs: &mut Vec<PageGlyph>, fonts: &PdfFontCache<'_>) {
                 .windows(2)
                 .filter(|pair| pair[0].code.abs_diff(pair[1].code) > 1);
             if changes.count() >= MIN_MOJIBAKE_RUN_CHARS {
-                run.iter_mut().for_each(|glyph| glyph.c = UNKNOWN_CHAR);
+                for glyph in run {
+                    glyph.c = UNKNOWN_CHAR;
+                    glyph.has_shape = false;
+                }
             }
         }
         return;
@@ -52,6 +55,7 @@ pub(super) fn decode(glyphs: &mut Vec<PageGlyph>, fonts: &PdfFontCache<'_>) {
                 c: text.chars().next()?,
                 x1: trail.x1,
                 centre,
+                has_shape: false,
                 ..*lead
             })
         });

@@ -59,11 +59,9 @@ pub(super) fn mark_headings(pages: &mut [PageLayout], bookmarks: &BookmarkIndex)
             }
             let mut style = style_of(&element.piece);
             style.level = bookmarks.match_level(&element.piece.text, page_index);
-            if style.is_heading(
-                &element.piece.text,
-                &body,
-                neighbours(&page.elements, index, &style),
-            ) {
+            let is_half_sentence = element.is_cut && style.level.is_none();
+            let neighbours = neighbours(&page.elements, index, &style);
+            if !is_half_sentence && style.is_heading(&element.piece.text, &body, neighbours) {
                 open_headings.truncate(style.depth(&open_headings));
                 open_headings.push(style);
                 page.elements[index].role = PageElementRole::Heading(open_headings.len());

@@ -25,6 +25,9 @@ const REPEATED_HEADER_MARGIN_SHARE: f64 = 0.15;
 /// The most characters that a page takes from its neighbour to complete a sentence.
 const MAX_CROSS_PAGE_SENTENCE_CHARS: usize = 400;
 
+/// The deepest indent of a paragraph's first line, as that of a nested list item.
+const MAX_FIRST_LINE_INDENT_EM: f64 = 4.0;
+
 /// The most paragraphs between a table and its title.
 const MAX_PARAGRAPHS_TO_TABLE_TITLE: usize = 4;
 
@@ -43,6 +46,8 @@ pub(super) struct PdfPageElement {
     pub role: PageElementRole,
     /// The level of a heading whose section ends here, although no other begins.
     pub ends_heading: Option<usize>,
+    /// Whether it is half of a sentence that a page break has cut, and so no heading.
+    pub is_cut: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,12 +104,9 @@ pub(super) fn to_blocks(
     mark_running_headers(&mut pages);
     captions_below::mark(&mut pages);
     pages.iter_mut().for_each(PageLayout::mark_captions);
+    for_each_page_break(&mut pages, PageLayout::mark_cut_sentence);
     headings::mark_headings(&mut pages, bookmarks);
-    for at in 1..pages.len() {
-        if let [page, next] = &mut pages[at - 1..=at] {
-            page.complete_sentence(next);
-        }
-    }
+    for_each_page_break(&mut pages, PageLayout::complete_sentence);
     let continued_tables = link_continued_tables(&mut pages);
 
     let mut writer = PageBlockWriter {
@@ -140,6 +142,7 @@ impl PageBlockWriter {
                 piece,
                 role,
                 ends_heading,
+                ..
             } = element;
             self.blocks
                 .extend(ends_heading.map(ParsedBlock::EndHeading));
@@ -221,6 +224,7 @@ impl PdfPageElement {
             piece,
             role,
             ends_heading: None,
+            is_cut: false,
         }
     }
 
@@ -270,20 +274,49 @@ impl PageLayout {
         }
     }
 
+    /// Marks the halves of a sentence whose first one fills its line. A heading can be the longest line of its block,
+    /// so the line is compared with the whole page.
+    fn mark_cut_sentence(&mut self, next: &mut Self) {
+        let Some((last, first)) = self.find_cut_sentence(next) else {
+            return;
+        };
+        let texts = self.elements.iter().filter(|element| element.is_text());
+        let right_margin = texts.fold(f64::MIN, |right, text| right.max(text.piece.area.x1));
+        let start = &mut self.elements[last];
+        let rest = &mut next.elements[first];
+        let max_free_points = spans::max_free_width(&start.piece) * start.piece.size;
+        let indent_points = MAX_FIRST_LINE_INDENT_EM * start.piece.size;
+        let is_full = right_margin - start.piece.area.x1 < max_free_points
+            && rest.piece.area.width() - start.piece.area.width() < max_free_points + indent_points;
+        start.is_cut |= is_full || rest.piece.text.starts_with(char::is_lowercase);
+        rest.is_cut |=
+            is_full && rest.piece.is_bold == start.piece.is_bold && !has_number(&rest.piece.text);
+    }
+
     fn complete_sentence(&mut self, next: &mut Self) {
+        let Some((last, first)) = self.find_cut_sentence(next) else {
+            return;
+        };
+        let start = &mut self.elements[last].piece.text;
+        let rest = &mut next.elements[first].piece.text;
+        let mut completed = last_sentence(start);
+        spans::append_line(&mut completed, rest);
+        spans::append_line(start, &first_sentence(rest));
+        *rest = completed;
+    }
+
+    /// The indexes of this page's last text and of the next page's first, if a sentence runs from one to the other.
+    fn find_cut_sentence(&self, next: &Self) -> Option<(usize, usize)> {
         let is_content = |page: &Self, element: &PdfPageElement| {
             element.role != PageElementRole::Artifact
                 && (element.piece.table.is_some() || !is_pagination_note(&element.piece.text))
                 && (!page.is_in_margin(&element.piece, HEADER_FOOTER_MARGIN_SHARE)
                     || sentence_ends(&element.piece.text).next().is_some())
         };
-        let Some(first) = next
+        let first = next
             .elements
             .iter()
-            .position(|element| is_content(next, element))
-        else {
-            return;
-        };
+            .position(|element| is_content(next, element))?;
         let rest = &next.elements[first];
         // Footnotes are smaller.
         let is_last = |element: &PdfPageElement| {
@@ -291,28 +324,25 @@ impl PageLayout {
                 || (element.is_text() && element.piece.area.width() > 0.5 * self.area.width()))
                 && element.piece.size > 0.93 * rest.piece.size
         };
-        let Some(last) = self.elements.iter().rposition(is_last) else {
-            return;
-        };
+        let last = self.elements.iter().rposition(is_last)?;
         let start = &self.elements[last];
         let is_low = start.piece.area.y1 > self.area.y0 + 0.6 * self.area.height();
-        if self.stands_alone
-            || next.stands_alone
-            || !is_low
-            || !start.is_text()
-            || !rest.is_text()
-            || caption::is_figure_caption(&rest.piece.text)
-            || !spans::continues_on_next_page(&start.piece, &rest.piece)
-        {
-            return;
-        }
+        let is_cut = !self.stands_alone
+            && !next.stands_alone
+            && is_low
+            && start.is_text()
+            && rest.is_text()
+            && !caption::is_figure_caption(&rest.piece.text)
+            && spans::continues_on_next_page(&start.piece, &rest.piece);
+        is_cut.then_some((last, first))
+    }
+}
 
-        let start = &mut self.elements[last].piece.text;
-        let rest = &mut next.elements[first].piece.text;
-        let mut completed = last_sentence(start);
-        spans::append_line(&mut completed, rest);
-        spans::append_line(start, &first_sentence(rest));
-        *rest = completed;
+fn for_each_page_break(pages: &mut [PageLayout], visit: fn(&mut PageLayout, &mut PageLayout)) {
+    for at in 1..pages.len() {
+        if let [page, next] = &mut pages[at - 1..=at] {
+            visit(page, next);
+        }
     }
 }
 

@@ -18,12 +18,21 @@ use izar_common::image::ImageSize;
 use tiny_skia as skia;
 
 use super::image_integrity::is_complete;
+use super::recorder::is_pale;
 use crate::image::DecodedPicture;
 
 /// The highest resolution, which a small page gets: 300 dpi.
 const MAX_PIXELS_PER_POINT: f64 = 300.0 / 72.0;
 
+/// What happens to text in pale ink, such as a watermark.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PaleText {
+    Draw,
+    Omit,
+}
+
 struct PageRasterizer {
+    pale_text: PaleText,
     pixmap: skia::Pixmap,
     clips: Vec<skia::Mask>,
     /// The opacity and blend mode of each open transparency group, combined with those of the groups around it. They
@@ -44,6 +53,7 @@ pub(super) fn rasterize_page<'a>(
     page: &Page<'a>,
     cache: &InterpreterCache<'a>,
     max_pixels: f64,
+    pale_text: PaleText,
 ) -> Option<DecodedPicture> {
     let (width, height) = page.render_dimensions();
     let width = f64::from(width);
@@ -56,6 +66,7 @@ pub(super) fn rasterize_page<'a>(
         height: (scale * height + 0.01) as u32,
     };
     let mut rasterizer = PageRasterizer {
+        pale_text,
         pixmap: skia::Pixmap::new(size.width, size.height)?,
         clips: Vec::new(),
         groups: Vec::new(),
@@ -206,7 +217,9 @@ impl<'a> Device<'a> for PageRasterizer {
     }
 
     fn draw_glyph_run(&mut self, run: &GlyphRun<'_, 'a>, props: DrawProps<'a>, mode: &DrawMode) {
-        if matches!(mode, DrawMode::Invisible) {
+        let group_opacity = self.groups.last().map_or(1.0, |group| group.opacity);
+        let is_omitted = self.pale_text == PaleText::Omit && is_pale(&props.paint, group_opacity);
+        if is_omitted || matches!(mode, DrawMode::Invisible) {
             return;
         }
         for placed in run.glyphs() {

@@ -42,8 +42,6 @@ pub(in crate::document) struct RecordedPageContent {
     /// The areas that are filled with a colour.
     pub shaded_areas: Vec<Rect>,
     pub curve_count: usize,
-    /// Whether it has the invisible text that OCR adds to a scan.
-    pub has_ocr_text: bool,
 }
 
 struct PdfPageRecorder<'a, 'pdf> {
@@ -185,7 +183,6 @@ impl PdfPageRecorder<'_, '_> {
         let RecordedPageContent {
             glyphs,
             pictures,
-            has_ocr_text,
             page_area,
             ..
         } = &mut self.drawing;
@@ -199,7 +196,6 @@ impl PdfPageRecorder<'_, '_> {
             let is_on_scan = |picture: &Rect| picture.contains(glyph.centre);
             if glyph.is_removed && glyph.is_invisible && pictures.iter().any(is_on_scan) {
                 glyph.is_removed = false;
-                *has_ocr_text = true;
             }
             glyph.is_removed |= !page_area.contains(glyph.centre);
         }
@@ -239,11 +235,8 @@ impl<'a> Device<'a> for PdfPageRecorder<'_, '_> {
         let colour = to_rgba(&props.paint);
         let is_invisible = matches!(mode, DrawMode::Invisible) || colour[3] == 0;
         let is_bold = self.fonts.is_bold(&font, run) || matches!(mode, DrawMode::Stroke(_));
-        let opacity = f32::from(colour[3]) / 255.0 * self.group_opacities.last().unwrap_or(&1.0);
-        // White text is meant for a dark background.
-        let is_pale = !is_invisible
-            && !is_white(colour)
-            && 1.0 - opacity * (1.0 - brightness(colour)) > MIN_PALE_INK_BRIGHTNESS;
+        let group_opacity = *self.group_opacities.last().unwrap_or(&1.0);
+        let is_pale = !is_invisible && is_pale(&props.paint, group_opacity);
         let clip = self.clip();
         let mut text = String::new();
         for positioned in run.glyphs() {
@@ -261,6 +254,7 @@ impl<'a> Device<'a> for PdfPageRecorder<'_, '_> {
             let is_clipped = glyph.degrees == 0 && !(clip.y0..=clip.y1).contains(&glyph.centre.y);
             glyph.is_removed = is_invisible || is_white_on_white || is_clipped;
             glyph.is_invisible = is_invisible;
+            glyph.has_shape = font.has_shape(positioned);
             glyph.is_bold = is_bold;
             glyph.is_pale = is_pale;
             glyph.code = positioned.char_code().try_into().unwrap_or(0);
@@ -463,6 +457,13 @@ impl GlyphRunGeometry {
 /// Rotates the page so that text in this direction runs from left to right.
 pub(super) fn upright_transform(degrees: i16) -> Affine {
     Affine::rotate(-f64::from(degrees).to_radians())
+}
+
+/// Whether ink is light or translucent. White text is meant for a dark background, so it is not pale.
+pub(super) fn is_pale(paint: &Paint<'_>, group_opacity: f32) -> bool {
+    let colour = to_rgba(paint);
+    let opacity = f32::from(colour[3]) / 255.0 * group_opacity;
+    !is_white(colour) && 1.0 - opacity * (1.0 - brightness(colour)) > MIN_PALE_INK_BRIGHTNESS
 }
 
 /// Red, green, blue and opacity. A pattern counts as translucent grey.

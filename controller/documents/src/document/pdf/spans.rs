@@ -36,8 +36,10 @@ pub(in crate::document) struct PageGlyph {
     pub is_bold: bool,
     /// Drawn in a light or translucent ink, as watermarks are.
     pub is_pale: bool,
-    /// Drawn without ink.
+    /// Drawn without ink. Only on a picture is such a glyph kept, because that is how OCR adds its text.
     pub is_invisible: bool,
+    /// Whether `raster` can draw it. It cannot draw a font that the file lacks, or the value of a form's field.
+    pub has_shape: bool,
     pub is_removed: bool,
 }
 
@@ -101,6 +103,11 @@ impl LayoutPiece {
 impl PageGlyph {
     pub fn centre_x(&self) -> f64 {
         self.x0.midpoint(self.x1)
+    }
+
+    /// Whether the picture of its page shows what it stands for.
+    pub fn is_in_picture(&self) -> bool {
+        self.has_shape || self.is_invisible
     }
 
     pub fn is_in(&self, area: Rect) -> bool {
@@ -337,11 +344,6 @@ pub(super) fn join_into_paragraphs(lines: Vec<LayoutPiece>, right_margin: f64) -
 
 /// Whether a paragraph that ends a page continues in the first paragraph of the next page.
 pub(super) fn continues_on_next_page(paragraph: &LayoutPiece, next: &LayoutPiece) -> bool {
-    let max_free_width = if paragraph.text.ends_with(is_chinese) {
-        2.0
-    } else {
-        5.0
-    };
     let last_sentence = paragraph.text.rsplit(['。', '.']).next().unwrap_or("");
     let is_form = last_sentence.matches(['：', ':']).count() > 1;
     let end = paragraph.text.trim_end_matches(['”', '"', ')', '）']);
@@ -349,9 +351,18 @@ pub(super) fn continues_on_next_page(paragraph: &LayoutPiece, next: &LayoutPiece
         && !end.ends_with(['。', '.', '！', '!', '？', '?', '：', ':', '；', ';'])
         && !begins_list_item(&next.text)
         && !is_form
-        && (paragraph.free_width < max_free_width
+        && (paragraph.free_width < max_free_width(paragraph)
             || (paragraph.area.width() > 12.0 * paragraph.size
                 && next.text.starts_with(char::is_lowercase)))
+}
+
+/// How much a full line may leave free at the end of a paragraph, in ems.
+pub(super) fn max_free_width(paragraph: &LayoutPiece) -> f64 {
+    if paragraph.text.ends_with(is_chinese) {
+        2.0
+    } else {
+        5.0
+    }
 }
 
 fn is_wrapped(paragraph: &LayoutPiece, above: Rect, line: &LayoutPiece, right_margin: f64) -> bool {

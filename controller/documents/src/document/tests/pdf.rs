@@ -2,6 +2,7 @@
 
 mod pages;
 mod tables;
+mod useless_text;
 
 use hayro_interpret::font::StandardFont;
 
@@ -232,7 +233,7 @@ fn scans_and_files_that_were_cut_off_do_not_pass_for_complete() {
             DocumentFormat::Pdf,
             file(&[&format!("{SCAN}3 Tr {typed}")], "")
         ),
-        ["typed"]
+        ["typed", "!ocr_text 1"]
     );
     let whole = file(&[&typed, &typed], "");
     assert!(refusal(DocumentFormat::Pdf, &whole[..whole.len() - 250]).contains("damaged"));

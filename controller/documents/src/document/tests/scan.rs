@@ -65,7 +65,8 @@ fn scans_with_and_without_stamps_are_listed_and_typed_pages_are_not() {
     )
     .unwrap();
     assert_eq!(content.scans, [2, 3, 5]);
-    assert_eq!(content.warnings, []);
+    let codes = Vec::from_iter(content.warnings.iter().map(|one| &one.code));
+    assert_eq!(codes, ["ocr_text"]);
 
     let answers = [
         (2, answer("two")),

@@ -106,6 +106,25 @@ fn a_sentence_over_a_page_break_is_whole_on_both_pages() {
 }
 
 #[test]
+fn half_a_clause_is_no_heading_but_a_short_line_before_a_page_break_is() {
+    let above = chinese(130, "总行可以按照下列规则向发生损失的分行提供补偿。");
+    let second = chinese(760, "一千万元为限。");
+    let start = "（一）借款人为个人的补偿金额以单笔支付不超过";
+    let read = cited(&file(
+        &[&(above.clone() + &chinese(100, start)), &second],
+        "",
+    ));
+    assert_eq!(
+        read[1..],
+        [1, 2].map(|page| format!("{page} |{start}一千万元为限。"))
+    );
+
+    let heading = "（一）个人借款的补偿金额";
+    let read = cited(&file(&[&(above + &chinese(100, heading)), &second], ""));
+    assert_eq!(read[1], format!("2 {heading}|一千万元为限。"));
+}
+
+#[test]
 fn a_watermark_stays_apart_but_pale_values_stay_in_their_cells() {
     let rows = ["loan sum rate", "car 800 3.8", "house 1200 3.1"]
         .map(|row| row.split(' ').map(String::from).collect::<Vec<_>>());
