@@ -52,14 +52,13 @@ class WholeRequests(Configured):
     def test_a_conversation_is_cut_only_if_its_client_or_an_operator_asks(self) -> None:
         for dialect in PATHS:
             with self.subTest(dialect):
-                field, yes, no = (
-                    ("truncate", True, False) if dialect == "ollama" else ("truncation", "auto", "disabled")
-                )
+                field, yes = ("truncate", True) if dialect == "ollama" else ("truncation", "auto")
                 refusal = self.chat(dialect, "short", HISTORY, 400).text
                 self.assertTrue(f"`{field}`" in refusal and "--truncate-inputs" in refusal, refusal)
                 self.assert_omitted(self.chat(dialect, "short", HISTORY, **{field: yes}), "=truncated")
                 self.assert_omitted(self.chat(dialect, "cutting", HISTORY), "=truncated")
-                self.chat(dialect, "cutting", HISTORY, 400, **{field: no})
+                for no in ({"truncate": False}, {"truncation": "disabled"}):
+                    self.chat(dialect, "cutting", HISTORY, 400, **no)
                 self.chat(dialect, "cutting", said(LONG), 400)
 
     def test_stored_turns_are_left_out_only_if_somebody_asks(self) -> None:
@@ -85,6 +84,29 @@ class WholeRequests(Configured):
             self.assertEqual(len(self.provider.requests[-1][1]["messages"]) < 30, is_cut)
             self.izar("models set forgetful --truncate-inputs false")
         self.assertIn("is a route", self.fails("models set forgetful --exact-prompt true"))
+
+    def test_turning_a_routes_truncation_off_names_the_deployments_that_still_cut(self) -> None:
+        for target, outcome in (("cutting", "still cut by cutting;"), ("short", "are refused")):
+            self.izar(f"routes set strict {target}")
+            self.assertIn(outcome, self.run_izar("models set strict --truncate-inputs false").stdout)
+            self.chat("chat", "strict", HISTORY, 200 if target == "cutting" else 400)
+
+    def test_a_response_says_which_truncation_applied(self) -> None:
+        for model, expected in (("cutting", "auto"), ("short", "disabled")):
+            answer = self.chat("responses", model, said("Hi")).json()
+            stored = self.openai(self.key).responses.retrieve(answer["id"])
+            self.assertEqual((answer["truncation"], stored.truncation), (expected, expected))
+
+    def test_a_prompt_that_is_cut_to_fit_leaves_room_for_the_answer(self) -> None:
+        ask = {"model": "short", "max_tokens": 20, "truncate_prompt_tokens": -1}
+        for prompt in (LONG, list(LONG.encode())):
+            usage = self.post("/v1/completions", prompt=prompt, **ask).json()["usage"]
+            self.assertEqual((usage["prompt_tokens"], usage["completion_tokens"]), (CONTEXT - 20, 20))
+
+    def test_a_provider_whose_count_fills_its_context_has_cut_a_longer_prompt(self) -> None:
+        for count, status in ((1000, 400), (980, 400), (1500, 200)):
+            self.provider.script = hosted.says("No.", {"prompt_tokens": count, "completion_tokens": 2})
+            self.chat("chat", "far", said("word " * 1500), status)
 
     def test_a_providers_cut_passes_only_if_the_client_is_told_of_a_truncation(self) -> None:
         question = said("word " * 6000)
@@ -135,6 +157,20 @@ class WholeRequests(Configured):
         self.assertGreater(scores[1], scores[0] + 0.1)
         self.assertIn("`query`", self.post(path, 400, query="z" * 8193).text)
 
+    def test_a_chat_searches_and_reranks_with_its_whole_question(self) -> None:
+        def score(question: str, **ranking: Any) -> float:
+            search = {"vector_store_ids": [store], "ranking_options": ranking}
+            answer = self.chat("chat", "echo", said(question), file_search=search).json()
+            return max([source["score"] for source in answer["sources"]], default=0)
+
+        store, by_words = self.store(), {"embedding_weight": 0, "text_weight": 1}
+        filler = " " * 9000
+        self.assertGreater(score(f"a{filler}zzzz", hybrid_search=by_words), score(f"a{filler}b", hybrid_search=by_words))
+
+        start = "a " * 1000
+        scores = [score(start + ending, reranker="cross") for ending in ("", "b " * 300, "c " * 300, "d e " * 150)]
+        self.assertGreater(len(set(scores)), 1, scores)
+
     def test_a_search_refuses_the_fields_that_it_does_not_know(self) -> None:
         store = self.store()
         weights = {"embedding_weight": 1, "text_weight": 1}
@@ -151,6 +187,40 @@ class WholeRequests(Configured):
                 self.chat("responses", "echo", said("zzzz"), status, tools=[{"type": "file_search", **search}]),
             ):
                 self.assertIn(f"`{unknown}`" if unknown else "a.txt", answer.text)
+
+    def test_a_searchs_options_are_refused_beside_it(self) -> None:
+        search = {"vector_store_ids": [self.store()]}
+        only = {"type": "eq", "key": "patient", "value": "4711"}
+        places = {"chat": {"file_search": search}, "responses": {"tools": [{"type": "file_search", **search}]}}
+        for dialect, fields in places.items():
+            self.chat(dialect, "echo", said("zzzz"), **fields, filters=None)
+            for name, value in ({"filters": only, "filter": only, "max_num_results": 1} | search).items():
+                refusal = self.chat(dialect, "echo", said("zzzz"), 400, **fields, **{name: value})
+                self.assertEqual(refusal.json()["error"]["param"], name)
+
+    def test_a_round_bound_is_no_personal_number_unless_a_list_says_so(self) -> None:
+        def ask(maximum: int, status: int) -> str:
+            parameters = {"type": "object", "properties": {"size": {"type": "integer", "maximum": maximum}}}
+            tool = {"type": "function", "function": {"name": "grow", "parameters": parameters}}
+            return self.chat("chat", "far", said("Hi"), status, tools=[tool]).text
+
+        self.provider.script = hosted.says("Fine.")
+        for maximum in (2**34, 2**34 - 1, 19_999_999_999, 2**63 - 1):
+            ask(maximum, 200)
+            self.assertIn(str(maximum), json.dumps(self.provider.requests[-1][1]))
+        refusal = ask(13812345678, 400)
+        self.assertTrue("`tools`" in refusal and "--real-numbers" in refusal and "word list" not in refusal, refusal)
+        self.set_list("[deal] pseudonymize\n15000000000\n")
+        self.assertIn("word list", ask(15_000_000_000, 400))
+
+    def test_a_stored_responses_instructions_are_masked_except_for_readers_of_originals(self) -> None:
+        self.set_list("[staff] mask\nZelda\n")
+        tool = {"type": "function", "name": "ask", "description": "Asks Zelda.", "parameters": CITY}
+        created = self.chat("responses", "echo", said("Hi"), instructions="Serve Zelda.", tools=[tool]).json()
+        for operations, name in (("chat", "*****"), ("chat,documents", "Zelda")):
+            key = self.izar(f"keys create --project {self.project} --operations {operations}")
+            stored = self.openai(key).responses.retrieve(created["id"])
+            self.assertEqual((stored.instructions, stored.tools[0].description), (f"Serve {name}.", f"Asks {name}."))
 
     def test_a_moderation_needs_something_that_checks_prompts(self) -> None:
         self.assertIn("nothing can check", self.post("/v1/moderations", 400, input="a fight").text)

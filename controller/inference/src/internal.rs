@@ -53,11 +53,7 @@ impl InferenceService {
             query_count: usize::from(task == ModelTask::Rankings),
             field_of: Box::new(|_| "query".to_owned()),
             trusts_token_ids: false,
-            // A chat must not fail because its question leaves a reranker no room for a passage.
-            truncation: Some(match task {
-                ModelTask::Rankings => EmbeddingInputTruncation::MaxContextReported,
-                _ => EmbeddingInputTruncation::Windows,
-            }),
+            truncation: Some(EmbeddingInputTruncation::Windows),
             dimensions: None,
         };
         let (admitted, windows) = self

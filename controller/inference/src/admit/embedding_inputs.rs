@@ -82,7 +82,7 @@ pub enum EmbeddingInputTruncation {
     Tokens(u32),
     /// All, or the request fails.
     Never,
-    /// All: its vector is the mean of those of its windows.
+    /// All: its vector is the mean of those of its windows. A cross-encoder reads even the query in windows.
     Windows,
 }
 
@@ -165,10 +165,7 @@ impl InferenceService {
         } = if bytes <= MAX_INLINE_TOKENIZE_BYTES {
             tokenize_inputs(&model, &inputs)?
         } else {
-            let encoding_memory = (
-                memory.new_for_same_key(),
-                memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes,
-            );
+            let encoding_memory = memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes;
             let model = model.clone();
             let encoded = self
                 .budget

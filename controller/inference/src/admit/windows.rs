@@ -47,18 +47,18 @@ pub(super) enum WindowMerge {
 }
 
 impl WindowCutter<'_> {
-    /// Passes the tokens of each window to `add`. A window exceeds `max_tokens` only if a single character does.
-    pub fn cut(
+    /// Passes each window to `add`, with its tokens. A window exceeds `max_tokens` only if a single character does.
+    pub fn cut<'t>(
         &self,
-        mut text: &str,
+        mut text: &'t str,
         max_tokens: usize,
-        mut add: impl FnMut(Vec<TokenId>) -> Result<(), Error>,
+        mut add: impl FnMut(&'t str, Vec<TokenId>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         loop {
             let Window { bytes, tokens } = self.first_window(text, max_tokens)?;
             // A tokenizer may drop all of a window that has only white space.
             if !tokens.is_empty() {
-                add(tokens)?;
+                add(&text[..bytes], tokens)?;
             }
             if bytes == text.len() {
                 return Ok(());
@@ -155,7 +155,7 @@ mod tests {
         fn windows_fit_and_leave_no_gap(text in "[a-z é图😀]{1,300}", max_tokens in 6_usize..80) {
             let cutter = WindowCutter { encode: &|text| Ok(encode(text)), overhead_tokens: 2 };
             let mut windows = Vec::new();
-            cutter.cut(&text, max_tokens, |tokens| {
+            cutter.cut(&text, max_tokens, |_, tokens| {
                 windows.push(tokens);
                 Ok(())
             }).unwrap();

@@ -15,9 +15,6 @@ use izar_state::items::ItemKind;
 use super::lookup::{EmbeddedQuery, KnowledgeBaseSearch, RankedPassages};
 use super::{KnowledgeBase, KnowledgeService, filter, follow_up, ranking};
 
-/// The longest query, in bytes. Of a chat's question, which its model reads whole, only so much is searched for.
-pub const MAX_QUERY_BYTES: usize = 8 << 10;
-
 /// Returns the best passages as a client may read them. Only one that may open the originals gets them unmasked.
 pub async fn search_for_client(
     knowledge_service: &KnowledgeService,
@@ -71,9 +68,7 @@ pub(super) async fn search(
         .await?;
     let questions = earlier.iter_mut().rev().chain([&mut query]).collect();
     gate.check_texts("query", questions).await?;
-    // Truncate only after the check, because the word list would not recognize half of a number.
-    let query = query[..query.floor_char_boundary(MAX_QUERY_BYTES)].trim();
-    let texts = follow_up::query_texts(query, &earlier);
+    let texts = follow_up::query_texts(query.trim(), &earlier);
     let Some(name) = &retrieval.reranker else {
         return Ok(retrieve(knowledge_service, caller, ctx, retrieval, &texts)
             .await?

@@ -29,6 +29,9 @@ use crate::openai::objects::{
 const MAX_SEARCHED_VECTOR_STORES: usize = 8;
 const MAX_SEARCH_RESULTS: usize = 50;
 
+/// The longest query of a direct search. A chat's question may be longer.
+const MAX_SEARCH_QUERY_BYTES: usize = 8 << 10;
+
 /// The most texts in a query. They are joined.
 const MAX_TEXTS_PER_SEARCH_QUERY: usize = 1024;
 
@@ -141,11 +144,8 @@ async fn search(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
     let query = query.ok_or_else(|| Error::required("query"))?;
     let queries = offload_if_large(query.get().len(), || parse_queries(query.get()))?;
     let query = queries.join("\n");
-    if query.trim().len() > knowledge::MAX_QUERY_BYTES {
-        let message = format!(
-            "`query` is longer than {} bytes; shorten it",
-            knowledge::MAX_QUERY_BYTES
-        );
+    if query.trim().len() > MAX_SEARCH_QUERY_BYTES {
+        let message = format!("`query` is longer than {MAX_SEARCH_QUERY_BYTES} bytes; shorten it");
         return Err(Error::invalid("query", message));
     }
     let file_search = FileSearch {

@@ -64,8 +64,10 @@ pub fn tokenize_inputs(
         let query_index = (index - queries.len()).min(queries.len().saturating_sub(1));
         let windows_before = tokenizer.output.lengths.len();
         match (queries.get(query_index), input) {
-            (Some(query), Prompt::Text(text)) => {
-                tokenizer.add_pair(query_index, query, index, text)?
+            (Some(query_windows), Prompt::Text(text)) => {
+                for query in query_windows {
+                    tokenizer.add_pair(query_index, query, index, text)?;
+                }
             }
             _ => tokenizer.add_alone(index, input)?,
         }
@@ -109,8 +111,12 @@ impl<'a> InputTokenizer<'a> {
         }
     }
 
-    /// Prepares a query that a cross-encoder reads with documents.
-    fn prepare_query(&mut self, index: usize, text: &'a str) -> Result<RerankQuery<'a>, Error> {
+    /// Prepares a query that a cross-encoder reads with documents, or each of its windows.
+    fn prepare_query(
+        &mut self,
+        index: usize,
+        text: &'a str,
+    ) -> Result<Vec<RerankQuery<'a>>, Error> {
         let (model, inputs) = (self.model, self.inputs);
         let prepare = |max_tokens| {
             let query = model
@@ -139,9 +145,46 @@ impl<'a> InputTokenizer<'a> {
             self.output
                 .omissions
                 .add(&(inputs.field_of)(index), "truncated");
-            return prepare((self.max_context - min_tokens) / 2);
+            return Ok(vec![prepare((self.max_context - min_tokens) / 2)?]);
         }
-        Ok(query)
+        if inputs.truncation == Some(EmbeddingInputTruncation::Windows)
+            && !self.has_room_beside(&query, index)?
+        {
+            return self.query_windows(index, text);
+        }
+        Ok(vec![query])
+    }
+
+    /// Cuts a query into windows that leave half of the free context for a document.
+    fn query_windows(&self, index: usize, text: &'a str) -> Result<Vec<RerankQuery<'a>>, Error> {
+        let (model, inputs) = (self.model, self.inputs);
+        let to_error = |error| tokenizer_error(model, (inputs.field_of)(index), error);
+        let encode = |window: &str| {
+            let query = model
+                .tokenizer
+                .rerank_query(window, usize::MAX, inputs.instruction());
+            query
+                .and_then(|query| query.pair_with("", 0, UNLIMITED_PAIR_TOKENS))
+                .map_err(to_error)
+        };
+        let overhead_tokens = encode("")?.len();
+        let cutter = WindowCutter {
+            encode: &encode,
+            overhead_tokens,
+        };
+        let mut windows = Vec::new();
+        cutter.cut(
+            text,
+            overhead_tokens.midpoint(self.max_context),
+            |window, _| {
+                let query = model
+                    .tokenizer
+                    .rerank_query(window, usize::MAX, inputs.instruction());
+                windows.push(query.map_err(to_error)?);
+                Ok(())
+            },
+        )?;
+        Ok(windows)
     }
 
     /// Adds a document together with its query.
@@ -228,7 +271,7 @@ impl<'a> InputTokenizer<'a> {
             let wanted = cutter.first_window(text, limit.saturating_add(overhead_tokens))?;
             text = &text[..wanted.bytes];
         }
-        cutter.cut(text, self.max_context, |tokens| {
+        cutter.cut(text, self.max_context, |_, tokens| {
             self.add_window(index, tokens)
         })
     }
