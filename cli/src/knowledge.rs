@@ -8,6 +8,7 @@ mod pairs;
 mod read;
 mod reindex;
 mod remove;
+mod replacements;
 mod search;
 mod sources;
 mod unused;
@@ -16,13 +17,13 @@ mod withdraw;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::chat::ApiConnectionArgs;
-use crate::consent::ConsentArgs;
+use crate::consent::{self, ConsentArgs};
 use crate::printable;
 use crate::show;
 use crate::{duration, names};
@@ -31,6 +32,9 @@ use search::KnowledgeSearchOptions;
 
 /// How often to ask whether a file is indexed.
 const INDEXING_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A controller of the last release ignores the fields that it does not know.
+const OLD_CONTROLLER_MESSAGE: &str = "this controller is too old for that; upgrade it first";
 
 #[derive(Debug, Args)]
 pub struct KnowledgeArgs {
@@ -68,18 +72,23 @@ enum KnowledgeCommand {
     Add {
         /// Name of the knowledge base
         name: String,
-        /// Files, or folders with all the files below them; a file that is there already is skipped
+        /// Files, or folders with all the files below them, which keep their paths; a file that is there already is skipped
         #[arg(required = true)]
         files: Vec<PathBuf>,
         /// Attribute of these documents, such as patient=4711; can be repeated
         #[arg(long = "set", value_name = "KEY=VALUE", value_parser = parse_pair)]
         attributes: Vec<(String, String)>,
-        /// Replace the document that has the same name and the attributes of --set; it passes on all its attributes
+        /// Replace the document that has the same path and exactly the attributes of --set; for a folder, also list the documents whose files are gone
         #[arg(long)]
         replace: bool,
         /// Erase these files after this time, such as 90d [default: never]
         #[arg(long, value_name = "DURATION", value_parser = duration::parse_seconds)]
         expires_after: Option<u32>,
+        /// Have the vision model read every page of a PDF, instead of the text that it has
+        #[arg(long)]
+        ocr: bool,
+        #[command(flatten)]
+        consent: ConsentArgs,
     },
     /// Replace a document by a new version in one step; the conversations that cited it stay
     Replace {
@@ -127,10 +136,21 @@ enum KnowledgeCommand {
         /// File to create
         file: PathBuf,
     },
-    /// Read outdated documents again: those from earlier readers, or all for another embedding model
+    /// Read outdated documents again: those from earlier readers, or those that another model concerns
     Reindex {
         /// Name of the knowledge base
         name: String,
+        /// Names or ids of files [default: all]
+        files: Vec<String>,
+        /// Model that reads scans from now on [default: it keeps its own]
+        #[arg(long)]
+        vision_model: Option<String>,
+        /// Have the vision model read every page of a PDF, instead of the text that it has
+        #[arg(long)]
+        ocr: bool,
+        /// Undo --ocr
+        #[arg(long, conflicts_with = "ocr")]
+        no_ocr: bool,
         /// Embedding model to move it to [default: it keeps its own]
         #[arg(long)]
         model: Option<String>,
@@ -187,20 +207,13 @@ enum KnowledgeCommand {
         #[command(flatten)]
         attribute_filter: AttributeFilterArgs,
     },
-    /// Erase documents and their files from every knowledge base; old backups keep them, encrypted
+    /// Erase documents and their files; old backups keep them, encrypted
     #[command(group = clap::ArgGroup::new("which").required(true).args(["files", "conditions", "all"]))]
     Remove {
         /// Name of the knowledge base
         name: String,
-        /// Names or ids of files
-        files: Vec<String>,
         #[command(flatten)]
-        attribute_filter: AttributeFilterArgs,
-        /// Erase all documents, and the knowledge base itself
-        #[arg(long)]
-        all: bool,
-        #[command(flatten)]
-        confirmation: ConsentArgs,
+        removal: remove::RemoveArgs,
     },
 }
 
@@ -270,22 +283,21 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             attributes,
             replace,
             expires_after,
+            ocr,
+            consent,
         } => {
             let options = add::AddDocumentSettings {
-                attributes: collect_attributes(attributes),
-                replace_mode: if replace {
-                    add::DocumentReplaceMode::SameName
-                } else {
-                    add::DocumentReplaceMode::Nothing
-                },
+                attributes: collect_attributes(attributes)?,
+                replace_by_name: replace.then_some(consent),
                 lifetime_s: expires_after.map(u64::from),
+                forces_ocr: ocr,
             };
             let store = find_store_id(&api, &name).await?;
             if let Some(seconds) = options.lifetime_s {
                 let lifetime = show::duration(1000 * seconds);
                 eprintln!("izar: note: each new file is erased {lifetime} after its upload");
             }
-            add::run(&api, &store, &files, options, as_json).await
+            add::run(&api, &store, folders::expand(&files)?, options, as_json).await
         }
         KnowledgeCommand::Replace {
             name,
@@ -300,12 +312,13 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             let store = find_store_id(&api, &name).await?;
             let options = add::AddDocumentSettings {
                 attributes: json!({}),
-                replace_mode: add::DocumentReplaceMode::Document(
-                    list::find_one_document(&api, &store, &document).await?,
-                ),
+                replace_by_name: None,
                 lifetime_s: None,
+                forces_ocr: false,
             };
-            add::run(&api, &store, &[file], options, as_json).await
+            let old = list::find_one_document(&api, &store, &document).await?;
+            let files = vec![folders::LocalFile::replacing(&file, old)];
+            add::run(&api, &store, files, options, as_json).await
         }
         KnowledgeCommand::Set {
             name,
@@ -314,7 +327,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             unset,
         } => {
             let store = find_store_id(&api, &name).await?;
-            let set = collect_attributes(attributes);
+            let set = collect_attributes(attributes)?;
             attributes::run(&api, &store, &document, set, &unset, as_json).await
         }
         KnowledgeCommand::Withdraw { name, document } => {
@@ -339,17 +352,35 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
         }
         KnowledgeCommand::Reindex {
             name,
+            files,
+            vision_model,
+            ocr,
+            no_ocr,
             model,
             query_prefix,
             passage_prefix,
         } => {
             let store = find_store_id(&api, &name).await?;
-            if model.is_some() {
-                let body = json!({"model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix});
-                api.post(&format!("/v1/vector_stores/{store}"), &body)
-                    .await?;
+            let mut named = Vec::new();
+            for file in &files {
+                named.push(list::find_one_document(&api, &store, file).await?);
             }
-            reindex::run(&api, &store, as_json).await
+            if model.is_some() || vision_model.is_some() {
+                let body = json!({
+                    "model": model, "query_prefix": query_prefix, "passage_prefix": passage_prefix,
+                    "vision_model": vision_model,
+                });
+                let path = format!("/v1/vector_stores/{store}");
+                let before = api.get(&path).await?["vision_model"].take();
+                let after = api.post(&path, &body).await?["vision_model"].take();
+                // A route's name is stored as that of its deployment.
+                ensure!(
+                    vision_model.is_none_or(|name| after == name || after != before),
+                    OLD_CONTROLLER_MESSAGE
+                );
+            }
+            let forces_ocr = (ocr || no_ocr).then_some(ocr);
+            reindex::run(&api, &store, named, forces_ocr, as_json).await
         }
         KnowledgeCommand::Unused {
             erase,
@@ -381,23 +412,8 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             };
             search::ask(&api, &name, &question, model, &options, as_json).await
         }
-        KnowledgeCommand::Remove {
-            name,
-            files,
-            attribute_filter,
-            all,
-            confirmation,
-        } => {
-            remove::run(
-                &api,
-                &find_store_id(&api, &name).await?,
-                &files,
-                &attribute_filter,
-                all,
-                confirmation,
-                as_json,
-            )
-            .await
+        KnowledgeCommand::Remove { name, removal } => {
+            remove::run(&api, &find_store_id(&api, &name).await?, removal, as_json).await
         }
     }
 }
@@ -449,11 +465,17 @@ async fn find_store_id(api: &InferenceApiClient, name: &str) -> anyhow::Result<S
     let mut stores = api.list_all("/v1/vector_stores").await?;
     let hint = printable::line(&names::did_you_mean(name, store_names(&stores)));
     stores.retain(|store| store["name"] == name || store["id"] == name);
-    match &stores[..] {
-        [store] => Ok(json_text(&store["id"])),
-        [] => bail!("there is no knowledge base {name}; see: izar knowledge list{hint}"),
-        _ => bail!("several knowledge bases are named {name}; use an id from: izar knowledge list"),
-    }
+    let candidates = Vec::from_iter(stores.iter().map(describe_store));
+    consent::require_one_meaning(name, &candidates, "give one of their ids")?;
+    let store = stores.first().with_context(|| {
+        format!("there is no knowledge base {name}; see: izar knowledge list{hint}")
+    })?;
+    Ok(json_text(&store["id"]))
+}
+
+fn describe_store(store: &Value) -> String {
+    let [name, id] = ["name", "id"].map(|field| json_text(&store[field]));
+    printable::line(&format!("{name} ({id})"))
 }
 
 fn store_names(stores: &[Value]) -> impl Iterator<Item = &str> {

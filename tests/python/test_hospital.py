@@ -65,8 +65,8 @@ class Hospital(Cluster):
             self.assertEqual({(one.type, one.file_id, one.filename) for one in cited}, {("file_citation", result.file_id, "pharmacy.pdf")})
 
         self.assertIn("discharge-4711.docx", self.run_izar("knowledge", "search", "ward", "allergies", "--where", "patient=4711"))
-        self.run_izar("knowledge", "remove", "ward", "--where", "patient=4711")
-        self.run_izar("knowledge", "remove", "ward", "pharmacy.pdf")
+        self.run_izar("knowledge", "remove", "ward", "--where", "patient=4711", "--yes")
+        self.run_izar("knowledge", "remove", "ward", "pharmacy.pdf", "--yes")
         self.assertEqual({hit.filename for hit in client.vector_stores.search(store.id, query="Velotrin latex")}, {"ward-handbook.md"})
         self.assertNotIn("35 mg", client.responses.create(**request).output_text)
 

@@ -86,7 +86,8 @@ class Lists(Cluster):
             self.assertEqual(refused.exception.param, name)
 
         self.assertIn("nothing was removed", self.knowledge("remove", "ward", "b.txt", "file-0", "--yes").stderr)
-        removed = json.loads(self.knowledge("--json", "remove", "ward", "a.txt", blank.id, "--yes").stdout)
+        self.assertIn(longer.id, self.knowledge("remove", "ward", "a.txt", "--yes").stderr)
+        removed = json.loads(self.knowledge("--json", "remove", "ward", a.id, longer.id, blank.id, "--yes").stdout)
         self.assertEqual([one["id"] for one in removed], [blank.id, longer.id, a.id])
         self.assertEqual([one["id"] for one in json.loads(self.knowledge("--json", "list", "ward").stdout)], [copy.id])
         store = client.vector_stores.retrieve(store.id)
@@ -124,8 +125,7 @@ class Lists(Cluster):
         self.assertEqual((listed("patient=4711"), listed("科室=内科")), ([elsewhere], [neighbour]))
 
         (self.folder / "b.txt").write_text("five")
-        added = self.knowledge("add", "patients", self.folder / "b.txt", "--set=patient=1", "--set=patient=4711.00")
-        self.assertIn("only its last value is kept", added.stderr)
+        self.knowledge("add", "patients", self.folder / "b.txt", "--set=patient=4711.00")
         removed = self.knowledge("remove", "patients", "--where=patient=4711.00", "--yes")
         self.assertEqual(removed.stdout, "removed b.txt\nremoved a.txt\n")
 

@@ -139,6 +139,31 @@ class Scans(Cluster):
         self.assertIn("is a PDF, not an image", self.run_izar(*chat, EXAMPLES / "referral.pdf", status=1))
         self.assertIn("has 3 pages", self.run_izar(*chat, IMAGES / "three-pages.tif", status=1))
 
+    def test_a_base_gets_a_vision_model_later_and_ocr_can_be_forced(self):
+        client = self.openai(max_retries=5)
+        store = create(client, None)
+        mixed, typed = add(client, store, pdf(TYPED, PICTURE)), add(client, store, ("typed.pdf", pdf(TYPED)[1]))
+        herring, reindex = (1, "Lunch is herring", None), ("knowledge", "reindex", store.id)
+        self.assertIn("needs a `vision_model`", self.run_izar(*reindex, "--ocr", status=1))
+        self.assertRaisesRegex(openai.BadRequestError, "`ocr`", add, client, store, pdf(TYPED), extra_body={"ocr": True})
+        self.assertIn("cannot read images", self.run_izar(*reindex, "--vision-model", "echo", status=1))
+
+        said = self.run_izar(*reindex, "--vision-model", "eyes")
+        self.assertRegex(said, "up to date: typed.pdf .*\nreindexed scan.pdf")
+        self.assertEqual(passages(client, mixed), [herring, (2, *self.READ)])
+        for option, expected in (("--ocr", (1, *self.READ)), ("--no-ocr", herring)):
+            self.run_izar(*reindex, "typed.pdf", option)
+            self.assertEqual(self.run_izar(*reindex).count("up to date"), 2)
+            self.assertEqual(passages(client, typed), [expected])
+        self.assertEqual(passages(client, mixed)[0], herring)
+
+        file = self.folder / "typed.pdf"
+        for page, option in ((TYPED, "--ocr"), (TYPED + " ", "--replace")):
+            file.write_bytes(pdf(page)[1])
+            (added,) = json.loads(self.run_izar("--json", "knowledge", "add", store.id, file, option))
+            document = client.vector_stores.files.retrieve(added["id"], vector_store_id=store.id)
+            self.assertEqual((document.ocr, passages(client, document)), (True, [(1, *self.READ)]))
+
     def test_reading_survives_the_loss_of_the_leader(self):
         self.change("projects set slow")
         leader = self.leader()

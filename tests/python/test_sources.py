@@ -1,9 +1,10 @@
 """A reader can check a source without the right to delete it, and no search finds a withdrawn document."""
 
 import shutil
+import subprocess
 
 import openai
-from cluster import ROOT, until
+from cluster import IZAR, ROOT, until
 from formulary import DRUGS, formulary
 from sites import A, B
 from sites import Sites as TwoSites
@@ -239,6 +240,9 @@ class Sites(TwoSites):
             self.assertEqual(post(a, file, "withdraw")["pending_at"], self.partner(A)["site"])
             b.vector_stores.files.update(file.id, vector_store_id=store.id, attributes={"checked": True})
             self.assertEqual(results(), [[], ["wrong.md"]])
+            line = [IZAR, "knowledge", "--ready-file", self.file, "withdraw", store.id, file.id]
+            repeated = subprocess.run(line, capture_output=True, text=True)
+            self.assertEqual((repeated.returncode, "still finds the document" in repeated.stderr), (1, True))
         self.assertEqual(results(), [[], []])
         until(lambda: self.izar("sites compare")["differing"] == 0)
 

@@ -4,15 +4,20 @@
 //! name or other attributes is added with a note, because filters and removals go by those.
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use izar_common::blob;
 use serde_json::{Value, json};
 
+use super::folders::LocalFile;
 use super::list::{self, JsonArrayPrinter};
-use super::{INDEXING_POLL_INTERVAL, explain_missing_permission, folders, print_progress, read};
+use super::replacements::ReplacementFinder;
+use super::{
+    INDEXING_POLL_INTERVAL, OLD_CONTROLLER_MESSAGE, explain_missing_permission, print_progress,
+    read, reindex,
+};
 use crate::api::{InferenceApiClient, json_text};
+use crate::consent::ConsentArgs;
 use crate::{printable, show};
 
 /// How many documents with the same name or content are compared, to tell the user about a duplicate.
@@ -21,16 +26,10 @@ const MAX_DUPLICATE_DOCUMENT_CANDIDATES: usize = 20;
 /// How files are added.
 pub struct AddDocumentSettings {
     pub attributes: Value,
-    pub replace_mode: DocumentReplaceMode,
+    /// Set if each file replaces the document that has its name and the attributes.
+    pub replace_by_name: Option<ConsentArgs>,
     pub lifetime_s: Option<u64>,
-}
-
-/// Which document a new file replaces.
-pub enum DocumentReplaceMode {
-    Nothing,
-    /// The one with its name and the given attributes, if there is one.
-    SameName,
-    Document(Value),
+    pub forces_ocr: bool,
 }
 
 /// Adds files to one knowledge base.
@@ -39,37 +38,39 @@ struct DocumentUploader<'a> {
     /// The API path of the knowledge base's documents.
     documents_path: String,
     settings: AddDocumentSettings,
+    /// The names of all files that are being added.
+    names: HashSet<&'a str>,
 }
 
 /// A file that fails does not stop the others.
 pub async fn run(
     api: &InferenceApiClient,
     store_id: &str,
-    paths: &[PathBuf],
+    mut files: Vec<LocalFile>,
     settings: AddDocumentSettings,
     as_json: bool,
 ) -> anyhow::Result<()> {
-    let files = folders::expand(paths)?;
-    if matches!(settings.replace_mode, DocumentReplaceMode::SameName) {
-        let mut names = HashSet::new();
-        if let Some(duplicate) = files.iter().find(|file| !names.insert(file.file_name())) {
-            bail!(
-                "{} has the same name as another of these files, so one would replace the other; nothing was added",
-                duplicate.display()
-            );
-        }
-    }
     let documents_path = format!("/v1/vector_stores/{store_id}/files");
+    let mut without_file = Vec::new();
+    if let Some(consent) = settings.replace_by_name {
+        let finder = ReplacementFinder {
+            api,
+            documents_path: &documents_path,
+            attributes: &settings.attributes,
+        };
+        without_file = finder.assign(&mut files, consent, as_json).await?;
+    }
     let uploader = DocumentUploader {
         api,
         documents_path,
         settings,
+        names: files.iter().map(|file| file.name.as_str()).collect(),
     };
 
     let mut output = JsonArrayPrinter::new(as_json);
     let mut failed = 0;
     for (at, file) in files.iter().enumerate() {
-        let name = printable::line(&file.to_string_lossy());
+        let name = printable::line(&file.path.to_string_lossy());
         print_progress(at, files.len(), &name, as_json);
         match uploader.add(file, &name).await {
             Ok((outcome, document)) => {
@@ -89,6 +90,7 @@ pub async fn run(
         }
     }
     output.finish()?;
+    print_documents_without_file(&without_file, as_json);
     ensure!(
         failed == 0,
         "{failed} of {} files were not added",
@@ -99,35 +101,29 @@ pub async fn run(
 
 impl DocumentUploader<'_> {
     /// Returns what was done, and the document. `display_name` names the file in notes.
-    async fn add(&self, file: &Path, display_name: &str) -> anyhow::Result<(&'static str, Value)> {
-        let content = std::fs::read(file).context("read the file")?;
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        if let Some(old) = self.find_replaced(&name).await? {
-            return self.replace(old, &name, &content).await;
+    async fn add(
+        &self,
+        file: &LocalFile,
+        display_name: &str,
+    ) -> anyhow::Result<(&'static str, Value)> {
+        let content = std::fs::read(&file.path).context("read the file")?;
+        let name = &file.name;
+        if let Some(old) = &file.replaces {
+            return self.replace(old, name, &content).await;
         }
-        let has_same_attributes =
-            |document: &Value| document["attributes"] == self.settings.attributes;
-        let filters = format!(
-            "{}&file_bytes={}",
-            list::filename_filter(&name),
-            content.len()
-        );
-        let mut pages = self.api.paginate(&self.documents_path, &filters);
-        while let Some(mut documents) = pages.next_page().await? {
-            documents.retain(has_same_attributes);
-            if let Some(existing) = self.find_copy(documents, &content).await? {
-                return self.keep_existing(existing).await;
-            }
+        if let Some(existing) = self.find_existing(name, &content).await? {
+            return self.keep_existing(existing).await;
         }
 
         let copy = self.find_duplicate(&content, None).await?;
-        let mut same_name = self.list_newest(&list::filename_filter(&name)).await?;
-        same_name
-            .retain(|document| has_same_attributes(document) && document["status"] != "failed");
-        let document = self.upload(&name, &content, None).await?;
-        if matches!(self.settings.replace_mode, DocumentReplaceMode::SameName) {
+        let mut same_name = self.list_newest(&list::filename_filter(name)).await?;
+        same_name.retain(|document| {
+            document["attributes"] == self.settings.attributes && document["status"] != "failed"
+        });
+        let document = self.upload(name, &content, None).await?;
+        if self.settings.replace_by_name.is_some() && !file.is_from_folder {
             eprintln!(
-                "izar: warning: {display_name} has replaced nothing, because no document had its name; an earlier version under another name is still found"
+                "izar: note: {display_name} has replaced nothing, because no document had its name; an earlier version under another name is still found"
             );
         }
         if let Some(copy) = copy {
@@ -141,81 +137,61 @@ impl DocumentUploader<'_> {
         Ok(("added", document))
     }
 
-    async fn keep_existing(&self, existing: Value) -> anyhow::Result<(&'static str, Value)> {
-        if self
-            .settings
-            .lifetime_s
-            .is_some_and(|lifetime_s| Some(lifetime_s) != lifetime_of(&existing))
-        {
-            let id = json_text(&existing["id"]);
-            eprintln!(
-                "izar: note: {id} is there already, so --expires-after does not apply to it; add --replace"
-            );
-        }
-        note_if_withdrawn(&existing);
-        Ok(("already there:", self.wait_until_indexed(existing).await?))
-    }
-
-    async fn find_replaced(&self, name: &str) -> anyhow::Result<Option<Value>> {
-        match &self.settings.replace_mode {
-            DocumentReplaceMode::Nothing => Ok(None),
-            DocumentReplaceMode::Document(old) => Ok(Some(old.clone())),
-            DocumentReplaceMode::SameName => {
-                // Letters about two patients can have one name.
-                let has_attributes = |old: &Value| {
-                    let mut attributes = self.settings.attributes.as_object().into_iter().flatten();
-                    attributes.all(|(key, value)| old["attributes"][key] == *value)
-                };
-                let mut candidates =
-                    list::find_documents(self.api, &self.documents_path, name).await?;
-                candidates.retain(|old| old["status"] != "failed");
-                if let Some(other) = candidates
-                    .first()
-                    .filter(|_| !candidates.iter().any(has_attributes))
-                {
-                    bail!(
-                        "{} has this name, but other attributes than --set gives; replace it with `izar knowledge replace`, or leave out --replace to keep both",
-                        json_text(&other["id"])
-                    );
+    /// Finds a document with this name, content and attributes. Its name lacks the folder if the file was added alone.
+    async fn find_existing(&self, name: &str, content: &[u8]) -> anyhow::Result<Option<Value>> {
+        let without_folder = name.rsplit('/').next();
+        let without_folder = without_folder.filter(|short| !self.names.contains(short));
+        for name in [name].into_iter().chain(without_folder) {
+            let name_filter = list::filename_filter(name);
+            let filters = format!("{name_filter}&file_bytes={}", content.len());
+            let mut pages = self.api.paginate(&self.documents_path, &filters);
+            while let Some(mut documents) = pages.next_page().await? {
+                documents.retain(|document| document["attributes"] == self.settings.attributes);
+                if let Some(existing) = list::find_copy(self.api, documents, content).await? {
+                    return Ok(Some(existing));
                 }
-                candidates.retain(has_attributes);
-                list::at_most_one(candidates).context("run `izar knowledge replace` for it")
             }
         }
+        Ok(None)
+    }
+
+    async fn keep_existing(&self, existing: Value) -> anyhow::Result<(&'static str, Value)> {
+        let id = json_text(&existing["id"]);
+        ensure!(
+            self.keeps_lifetime(&existing),
+            "it is there already as {id}, with another lifetime; to change that, add --replace"
+        );
+        note_if_withdrawn(&existing);
+        let existing = self.wait_until_indexed(existing).await?;
+        if self.settings.forces_ocr && existing["ocr"] != true {
+            let path = format!("{}/{id}", self.documents_path);
+            let reindexed = reindex::reindex_document(self.api, &path, Some(true)).await?;
+            return Ok(("reindexed", reindexed));
+        }
+        Ok(("already there:", existing))
+    }
+
+    fn keeps_lifetime(&self, document: &Value) -> bool {
+        let wanted = self.settings.lifetime_s;
+        wanted.is_none() || wanted == lifetime_of(document)
     }
 
     async fn replace(
         &self,
-        old: Value,
+        old: &Value,
         name: &str,
         content: &[u8],
     ) -> anyhow::Result<(&'static str, Value)> {
-        let keeps_lifetime = self
-            .settings
-            .lifetime_s
-            .iter()
-            .all(|lifetime_s| Some(*lifetime_s) == lifetime_of(&old));
         if old["filename"] == name
-            && keeps_lifetime
-            && let Some(existing) = self.find_copy(vec![old.clone()], content).await?
+            && self.keeps_lifetime(old)
+            && let Some(existing) = list::find_copy(self.api, vec![old.clone()], content).await?
         {
             return self.keep_existing(existing).await;
         }
-        let copy = self.find_duplicate(content, Some(&old)).await?;
-        let document = self.upload(name, content, Some(&old)).await?;
+        let copy = self.find_duplicate(content, Some(old)).await?;
+        let document = self.upload(name, content, Some(old)).await?;
         if let Some(copy) = copy {
             note_duplicate(&printable::line(name), &copy);
-        }
-        if matches!(self.settings.replace_mode, DocumentReplaceMode::SameName)
-            && old["attributes"].is_object()
-            && old["attributes"] != self.settings.attributes
-        {
-            let id = json_text(&old["id"]);
-            let attributes = &old["attributes"];
-            let warning = format!(
-                "{name} has replaced {id} by its name, and keeps its attributes {attributes}; check that they fit"
-            );
-            eprintln!("izar: warning: {}", printable::line(&warning));
         }
         note_if_withdrawn(&document);
         Ok(("replaced", document))
@@ -230,7 +206,7 @@ impl DocumentUploader<'_> {
         let filter = format!("&file_sha256={}", blob::hash(content));
         let mut copies = self.list_newest(&filter).await?;
         copies.retain(|copy| old.is_none_or(|old| old["id"] != copy["id"]));
-        self.find_copy(copies, content).await
+        list::find_copy(self.api, copies, content).await
     }
 
     /// Lists the newest documents that pass a filter.
@@ -243,25 +219,6 @@ impl DocumentUploader<'_> {
             ))
             .await?;
         Ok(page["data"].as_array().cloned().unwrap_or_default())
-    }
-
-    /// The first of some documents that has this content, and has not failed.
-    async fn find_copy(
-        &self,
-        mut documents: Vec<Value>,
-        content: &[u8],
-    ) -> anyhow::Result<Option<Value>> {
-        documents.retain(|document| {
-            document["file_bytes"] == content.len() && document["status"] != "failed"
-        });
-        for document in documents {
-            let id = json_text(&document["id"]);
-            let stored = self.api.download(&format!("/v1/files/{id}/content")).await;
-            if stored.with_context(|| format!("compare it with {id}"))? == content {
-                return Ok(Some(document));
-            }
-        }
-        Ok(None)
     }
 
     /// Adds a file, or leaves nothing of it.
@@ -279,19 +236,25 @@ impl DocumentUploader<'_> {
                 .as_deref()
                 .map(|seconds| ("expires_after[seconds]", seconds)),
         );
-        let id = json_text(
-            &self
-                .api
-                .post_multipart("/v1/files", &fields, name, content)
-                .await?["id"],
-        );
-        let body = match old {
-            Some(old) => json!({"file_id": id, "replaces": old["id"]}),
-            None => json!({"file_id": id, "attributes": self.settings.attributes}),
-        };
+        let (folder, file_name) = name.rsplit_once('/').unwrap_or(("", name));
+        fields.push(("folder", folder));
+        let uploaded = self
+            .api
+            .post_multipart("/v1/files", &fields, file_name, content)
+            .await?;
+        let id = json_text(&uploaded["id"]);
+        let mut body = json!({"file_id": id, "ocr": self.settings.forces_ocr.then_some(true)});
+        match old {
+            Some(old) => body["replaces"] = old["id"].clone(),
+            None => body["attributes"] = self.settings.attributes.clone(),
+        }
         let indexed = async {
-            self.wait_until_indexed(self.api.post(&self.documents_path, &body).await?)
-                .await
+            let has_folder = json_text(&uploaded["filename"]).starts_with(folder);
+            ensure!(has_folder, OLD_CONTROLLER_MESSAGE);
+            let document = self.api.post(&self.documents_path, &body).await?;
+            let has_ocr = !self.settings.forces_ocr || document["ocr"] == true;
+            ensure!(has_ocr, OLD_CONTROLLER_MESSAGE);
+            self.wait_until_indexed(document).await
         }
         .await;
         if let Err(error) = &indexed {
@@ -313,6 +276,22 @@ impl DocumentUploader<'_> {
             json_text(&document["last_error"]["message"])
         );
         Ok(document)
+    }
+}
+
+/// With JSON, the list goes to standard error, because scripts take each element of the array for a file of theirs.
+fn print_documents_without_file(descriptions: &[String], as_json: bool) {
+    for description in descriptions {
+        if as_json {
+            eprintln!("file is gone: {description}");
+        } else {
+            println!("file is gone: {description}");
+        }
+    }
+    if !descriptions.is_empty() {
+        eprintln!(
+            "izar: note: searches still find the documents whose files are gone; withdraw or remove them, unless they came from another folder"
+        );
     }
 }
 

@@ -58,13 +58,7 @@ async fn try_change(
             "{name} has no attribute {key}; nothing was changed"
         );
     }
-    for (key, value) in set.as_object().cloned().unwrap_or_default() {
-        ensure!(
-            !key.is_empty() && key == key.trim(),
-            "write KEY=VALUE without spaces around the key; nothing was changed"
-        );
-        attributes.insert(key, value);
-    }
+    attributes.extend(set.as_object().cloned().unwrap_or_default());
 
     let path = format!(
         "/v1/vector_stores/{store_id}/files/{}",

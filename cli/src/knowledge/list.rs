@@ -1,12 +1,12 @@
 //! Reads and prints the documents of a knowledge base page by page, because there can be millions.
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use izar_common::blob;
 use serde_json::Value;
 
 use super::read;
 use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
-use crate::show;
+use crate::{consent, printable, show};
 
 const DOCUMENT_TABLE_COLUMNS: [(&str, &str); 4] = [
     ("FILE", "/filename"),
@@ -54,7 +54,7 @@ pub fn filename_filter(name: &str) -> String {
 }
 
 /// Finds the documents that have this name or id. `path` is the API path of a knowledge base's documents.
-pub async fn find_documents(
+async fn find_documents(
     api: &InferenceApiClient,
     path: &str,
     name: &str,
@@ -74,19 +74,50 @@ pub async fn find_one_document(
     name: &str,
 ) -> anyhow::Result<Value> {
     let matches = find_documents(api, &format!("/v1/vector_stores/{store_id}/files"), name).await?;
-    at_most_one(matches)?.with_context(|| format!("the knowledge base has no file {name}"))
+    at_most_one(name, matches, "give one of their ids")?
+        .with_context(|| format!("the knowledge base has no file {name}"))
 }
 
-pub fn at_most_one(mut documents: Vec<Value>) -> anyhow::Result<Option<Value>> {
+/// Fails if `name` stands for several documents. `remedy` says how to choose one.
+pub fn at_most_one(
+    name: &str,
+    mut documents: Vec<Value>,
+    remedy: &str,
+) -> anyhow::Result<Option<Value>> {
     // Both sites may have added one file.
     documents.dedup_by(|a, b| a["id"] == b["id"]);
-    let ids = Vec::from_iter(documents.iter().map(|document| json_text(&document["id"])));
-    ensure!(
-        ids.len() < 2,
-        "several documents have this name; use one of their ids: {}",
-        ids.join(", ")
-    );
+    let candidates = Vec::from_iter(documents.iter().map(describe));
+    consent::require_one_meaning(name, &candidates, remedy)?;
     Ok(documents.pop())
+}
+
+/// The first of some documents that has this content, and has not failed.
+pub async fn find_copy(
+    api: &InferenceApiClient,
+    mut documents: Vec<Value>,
+    content: &[u8],
+) -> anyhow::Result<Option<Value>> {
+    documents.retain(|document| {
+        document["file_bytes"] == content.len() && document["status"] != "failed"
+    });
+    for document in documents {
+        let id = json_text(&document["id"]);
+        let stored = api.download(&format!("/v1/files/{id}/content")).await;
+        if stored.with_context(|| format!("compare it with {id}"))? == content {
+            return Ok(Some(document));
+        }
+    }
+    Ok(None)
+}
+
+/// A document's name, id and attributes on one line, as in `letter.txt (file-…, patient=4711)`.
+pub fn describe(document: &Value) -> String {
+    let attributes = document["attributes"].as_object().into_iter().flatten();
+    let attributes: String = attributes
+        .map(|(key, value)| format!(", {key}={}", json_text(value)))
+        .collect();
+    let [name, id] = ["filename", "id"].map(|field| json_text(&document[field]));
+    printable::line(&format!("{name} ({id}{attributes})"))
 }
 
 async fn find_by_id(

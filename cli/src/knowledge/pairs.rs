@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{bail, ensure};
 use clap::Args;
 use izar_documents::attribute;
 use serde_json::{Value, json};
@@ -18,8 +19,12 @@ pub struct AttributeFilterArgs {
 
 impl AttributeFilterArgs {
     /// Builds the filter of a search. Warns of a condition that matches no document, because a typo in it would let
-    /// through what it should leave out.
-    pub async fn search_filter(&self, api: &InferenceApiClient, store_id: &str) -> Value {
+    /// through what it should leave out, and fails if it sees that typo.
+    pub async fn search_filter(
+        &self,
+        api: &InferenceApiClient,
+        store_id: &str,
+    ) -> anyhow::Result<Value> {
         for (key, value) in &self.conditions {
             let key = key.strip_suffix('!').unwrap_or(key);
             // A key that may only search cannot list the documents.
@@ -28,26 +33,35 @@ impl AttributeFilterArgs {
                 .unwrap_or(true)
             {
                 let shown = printable::line(&format!("{key}={value}"));
-                let why =
-                    find_typo(key, value).map_or(String::new(), |typo| format!("; it has {typo}"));
-                eprintln!("izar: warning: no document has the attribute {shown}{why}");
+                if let Some(typo) = find_typo(key, value) {
+                    bail!("no document has the attribute {shown}; it has {typo}");
+                }
+                eprintln!("izar: warning: no document has the attribute {shown}");
             }
         }
         let to_comparison = |(key, value): &(String, String)| match key.strip_suffix('!') {
             Some(key) => json!({"type": "nin", "key": key, "value": json_interpretations(value)}),
             None => json!({"type": "in", "key": key, "value": json_interpretations(value)}),
         };
-        match &self.conditions[..] {
+        Ok(match &self.conditions[..] {
             [] => Value::Null,
             all => {
                 json!({"type": "and", "filters": all.iter().map(to_comparison).collect::<Value>()})
             }
-        }
+        })
     }
 }
 
+/// Whether a document has an attribute, as the command line writes it.
+pub fn has_attribute(document: &Value, key: &str, value: &str) -> bool {
+    document["attributes"].get(key).is_some_and(|stored| {
+        let mut interpretations = json_interpretations(value).into_iter();
+        interpretations.any(|interpretation| attribute::is_same(stored, &interpretation))
+    })
+}
+
 /// The JSON values that `value` matches: its text, and also the number or boolean that it spells.
-pub fn json_interpretations(value: &str) -> Vec<Value> {
+fn json_interpretations(value: &str) -> Vec<Value> {
     value.parse().into_iter().chain([value.into()]).collect()
 }
 
@@ -65,21 +79,24 @@ pub fn listing_filters(key: &str, value: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// A key that is given twice keeps its last value.
-pub fn collect_attributes(pairs: Vec<(String, String)>) -> Value {
+/// Refuses slips, because a later filter or erasure would miss the document.
+pub fn collect_attributes(pairs: Vec<(String, String)>) -> anyhow::Result<Value> {
     let mut attributes = serde_json::Map::new();
     for (key, value) in pairs {
         let shown = printable::line(&key);
+        ensure!(!key.is_empty(), "an attribute has no key; write KEY=VALUE");
         if let Some(typo) = find_typo(&key, &value) {
-            eprintln!(
-                "izar: warning: the attribute {shown} has {typo}; filters and erasures must match it exactly"
+            bail!(
+                "nothing was changed, because the attribute {shown} has {typo}, and filters and erasures would miss it; correct it"
             );
         }
-        if attributes.insert(key, value.into()).is_some() {
-            eprintln!("izar: warning: --set gives {shown} twice; only its last value is kept");
-        }
+        let earlier = attributes.insert(key, value.as_str().into());
+        ensure!(
+            earlier.is_none_or(|earlier| earlier == value),
+            "nothing was changed, because the attribute {shown} has two values; give one"
+        );
     }
-    attributes.into()
+    Ok(attributes.into())
 }
 
 pub fn parse_pair(text: &str) -> Result<(String, String), &'static str> {

@@ -1,5 +1,6 @@
 //! `izar knowledge search` and `izar knowledge ask`: finds passages, and has a model answer from them.
 
+use anyhow::ensure;
 use serde_json::{Value, json};
 
 use super::pairs::AttributeFilterArgs;
@@ -23,7 +24,7 @@ pub async fn run(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let store = find_store_id(api, name).await?;
-    let filters = options.attribute_filter.search_filter(api, &store).await;
+    let filters = options.attribute_filter.search_filter(api, &store).await?;
     let body = json!({
         "query": query, "max_num_results": limit, "filters": filters,
         "ranking_options": {"reranker": options.reranker},
@@ -31,7 +32,6 @@ pub async fn run(
     let found = api
         .post(&format!("/v1/vector_stores/{store}/search"), &body)
         .await?;
-    warn_if_not_reranked(&found["data"]);
     show::print(as_json, &found["data"], |found| {
         let format_hit = |hit: &Value| {
             format!(
@@ -47,7 +47,8 @@ pub async fn run(
             .flatten()
             .map(format_hit)
             .collect()
-    })
+    })?;
+    require_reranked(&found["data"])
 }
 
 /// Prints a model's answer from the knowledge base `name`, and its sources.
@@ -64,7 +65,7 @@ pub async fn ask(
         None => crate::chat::default_model(&api.get("/v1/models").await?)?,
     };
     let store = find_store_id(api, name).await?;
-    let filters = options.attribute_filter.search_filter(api, &store).await;
+    let filters = options.attribute_filter.search_filter(api, &store).await?;
     let search = json!({
         "vector_store_ids": [store], "filters": filters,
         "ranking_options": {"reranker": options.reranker},
@@ -73,7 +74,6 @@ pub async fn ask(
     let body =
         json!({"model": model, "messages": messages, "temperature": 0, "file_search": search});
     let answer = api.post("/v1/chat/completions", &body).await?;
-    warn_if_not_reranked(&answer["sources"]);
     show::print(as_json, &answer, |answer| {
         let sources = answer["sources"].as_array().into_iter().flatten();
         let sources: String = sources
@@ -89,13 +89,19 @@ pub async fn ask(
             "{}\n\n{sources}",
             json_text(&answer["choices"][0]["message"]["content"])
         )
-    })
+    })?;
+    let finish_reason = json_text(&answer["choices"][0]["finish_reason"]);
+    ensure!(
+        finish_reason == "stop",
+        "the answer is incomplete: it ended with `{finish_reason}`"
+    );
+    require_reranked(&answer["sources"])
 }
 
-fn warn_if_not_reranked(hits: &Value) {
-    if hits[0]["reranked"] == false {
-        eprintln!(
-            "warning: the reranker was skipped, because it cannot read this script; deploy one that knows the language"
-        );
-    }
+fn require_reranked(hits: &Value) -> anyhow::Result<()> {
+    ensure!(
+        hits[0]["reranked"] != false,
+        "the reranker was skipped, because it cannot read this script; deploy one that knows the language"
+    );
+    Ok(())
 }

@@ -1,5 +1,6 @@
 //! `izar knowledge withdraw` and `reinstate`: take a document out of searches, and put it back.
 
+use anyhow::bail;
 use serde_json::{Value, json};
 
 use super::list;
@@ -18,7 +19,7 @@ pub async fn withdraw(
         let reason = printable::line(&format!("{error:#}"));
         eprintln!("izar: warning: cannot look for copies in other knowledge bases: {reason}");
     }
-    Ok(())
+    require_at_both_sites(&document, "still finds")
 }
 
 pub async fn reinstate(
@@ -28,7 +29,8 @@ pub async fn reinstate(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let document = post_action(api, store_id, name, "reinstate").await?;
-    print_outcome("reinstated", &document, as_json)
+    print_outcome("reinstated", &document, as_json)?;
+    require_at_both_sites(&document, "does not yet find")
 }
 
 async fn post_action(
@@ -47,10 +49,13 @@ fn print_outcome(outcome: &str, document: &Value, as_json: bool) -> anyhow::Resu
     let name = printable::line(&json_text(&document["filename"]));
     show::print(as_json, document, |_| {
         format!("{outcome} {name} ({})\n", json_text(&document["id"]))
-    })?;
+    })
+}
+
+fn require_at_both_sites(document: &Value, state: &str) -> anyhow::Result<()> {
     if let Some(site) = document["pending_at"].as_str() {
-        eprintln!(
-            "izar: warning: site {site} does not have this change yet; repeat the command there"
+        bail!(
+            "site {site} has not received this change, and {state} the document; repeat the command there"
         );
     }
     Ok(())

@@ -229,6 +229,12 @@ impl ProjectItemStore {
         self.raft.state().read(of_kind)
     }
 
+    /// See [`ReplicatedState::knowledge_bases_with`].
+    pub fn knowledge_bases_with(&self, file: &ProjectItem) -> Vec<ItemId> {
+        let state = self.raft.state();
+        Vec::from_iter(state.read(|state| state.knowledge_bases_with(file)))
+    }
+
     /// See [`ReplicatedState::result_or_failure`].
     pub fn result_or_failure(&self, item: &ProjectItem) -> Option<ProjectItem> {
         self.raft

@@ -35,8 +35,8 @@ pub use base::{EmbeddingModelChange, KnowledgeBase, all_knowledge_bases};
 pub use grounding::add_retrieved_passages;
 pub use indexes::KnowledgeService;
 pub use ingest::{check_file, ingest};
-pub use ocr::check_vision_model;
-pub use search::{MAX_QUERY_BYTES, search_for_client};
+pub use ocr::{check_forced_ocr, check_vision_model};
+pub use search::search_for_client;
 
 /// The settings of a knowledge base: the label of its `Store` item, and of its `Settings` items.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -71,6 +71,9 @@ pub struct DocumentMetadata {
     /// The edition that the document is ingested with; see `reindex`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub edition: Option<u16>,
+    /// Whether the vision model reads every page of a PDF, whatever text it has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forces_ocr: bool,
 }
 
 /// The label of a `Passages` item. Version 0.1.0 stores `null` there, and never reads it.
@@ -82,6 +85,12 @@ pub struct IngestedPassagesMetadata {
     /// The [`KnowledgeBase::embedding_space`] of the passages' vectors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space: Option<ItemId>,
+    /// Whether another vision model might give other passages, because some pages are scans or have warnings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub depends_on_vision_model: bool,
+    /// The vision model that the knowledge base had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vision_model: Option<DeploymentId>,
 }
 
 /// Finds an embedding model by its name, or else the first one that the caller may use.
@@ -135,8 +144,9 @@ pub fn file_of(document: &ProjectItem) -> ItemId {
 }
 
 impl KnowledgeBaseSettings {
-    fn scan_policy(&self) -> ScannedPagePolicy {
+    fn scan_policy(&self, forces_ocr: bool) -> ScannedPagePolicy {
         match self.vision_model {
+            Some(_) if forces_ocr => ScannedPagePolicy::ListAll,
             Some(_) => ScannedPagePolicy::List,
             None => ScannedPagePolicy::Omit,
         }

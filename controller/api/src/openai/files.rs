@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 
 use super::objects::{
     self, DOCUMENT_READ_PERMISSIONS, FILE_ID_PREFIX, HandlerResult, PageQuery, ScopedRouteBuilder,
-    json_response,
+    VECTOR_STORE_ID_PREFIX, json_response,
 };
 use super::{batches, lifetime};
 
@@ -46,6 +46,9 @@ const FILE_PURPOSES: [&str; 5] = [
     batches::BATCH_FILE_PURPOSE,
     TRAINING_FILE_PURPOSE,
 ];
+
+/// The longest name of a file together with its folder.
+const MAX_FILE_PATH_BYTES: usize = 1024;
 
 /// Larger items are streamed part by part. The output of a batch can exceed the whole memory budget.
 const MAX_BUFFERED_DOWNLOAD_BYTES: u64 = 8 << 20;
@@ -105,6 +108,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
             "a training file cannot expire, because the models that were trained on it would go with it",
         ));
     }
+    let name = name_with_folder(&form)?;
 
     let file = form.file.clone();
     let is_training = purpose == TRAINING_FILE_PURPOSE;
@@ -124,7 +128,7 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
         .items
         .digest(&caller.tenant, hashing.await?.ok_or(Error::ShuttingDown)??);
     let label = UploadedFileMetadata {
-        name: form.filename,
+        name,
         purpose,
         lifetime_s,
         is_restored: false,
@@ -136,6 +140,26 @@ async fn create(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> Handler
         &deps.items.put(item, &label, &form.file).await?,
         &label,
     ))
+}
+
+/// A file's name, after its `folder` if the form has one. OpenAI does not have that field, and browsers and older
+/// programs send whole local paths as names, so folders in the name itself are dropped.
+fn name_with_folder(form: &MultipartForm) -> Result<String, Error> {
+    let Some(folder) = form.get("folder") else {
+        return Ok(form.filename.clone());
+    };
+    let name = format!("{folder}/{}", form.filename);
+    let is_relative_path = folder
+        .split('/')
+        .all(|part| !matches!(part, "" | "." | ".."))
+        && !folder.contains(|c: char| c == '\\' || c.is_control());
+    if !is_relative_path || name.len() > MAX_FILE_PATH_BYTES {
+        let message = format!(
+            "`folder` must be a relative path such as retail/2027, of at most {MAX_FILE_PATH_BYTES} bytes with the file's name"
+        );
+        return Err(Error::invalid("folder", message));
+    }
+    Ok(name)
 }
 
 async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
@@ -189,7 +213,12 @@ async fn list(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerRe
 
 async fn show(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     let item = file_from_path(&deps, &request)?;
-    json_response(&file_object(&item, &deps.items.read_label(&item).await?))
+    let mut object = file_object(&item, &deps.items.read_label(&item).await?);
+    let knowledge_bases = deps.items.knowledge_bases_with(&item).into_iter();
+    object["vector_store_ids"] = knowledge_bases
+        .map(|id| format!("{VECTOR_STORE_ID_PREFIX}{id}"))
+        .collect();
+    json_response(&object)
 }
 
 async fn download(deps: Arc<FileRouteDeps>, request: AuthorizedRequest) -> HandlerResult {

@@ -17,6 +17,7 @@ use izar_inference::items::{ProjectItemStore, retry_on_conflict};
 use izar_services::file_tags::FileLookupTagIndexer;
 use izar_services::knowledge::{
     self, EmbeddingModelChange, KnowledgeBase, KnowledgeBaseSettings, KnowledgeService, reindex,
+    versions,
 };
 use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemKind, ItemKindDiscriminant, ProjectItem};
@@ -47,6 +48,7 @@ struct Creation {
     query_prefix: Option<String>,
     passage_prefix: Option<String>,
     vision_model: Option<String>,
+    ocr: Option<bool>,
 }
 
 /// The body of an update. Fields that are not set stay as they are.
@@ -58,6 +60,7 @@ struct Change {
     model: Option<String>,
     query_prefix: Option<String>,
     passage_prefix: Option<String>,
+    vision_model: Option<String>,
 }
 
 /// The dependencies of the `/v1/vector_stores` routes.
@@ -113,7 +116,8 @@ async fn create(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
         edition: reindex::NEWEST_EDITION,
         vision_model: vision_model.transpose()?,
     };
-    let additions = additions::Addition::for_files(params.file_ids, None, params.chunking_strategy);
+    let additions =
+        additions::Addition::for_files(params.file_ids, None, params.chunking_strategy, params.ocr);
     let validated = additions::validate_additions(&deps, &request, &settings, additions).await?;
 
     let item = deps
@@ -167,6 +171,13 @@ async fn try_update(
     if let Some(pairs) = check_metadata(change.metadata)? {
         base.settings.metadata = pairs;
     }
+    if let Some(name) = &change.vision_model {
+        base.settings.vision_model = Some(knowledge::check_vision_model(
+            knowledge_service,
+            caller,
+            name,
+        )?);
+    }
 
     let query_prefix = check_text_length("query_prefix", change.query_prefix)?;
     let passage_prefix = check_text_length("passage_prefix", change.passage_prefix)?;
@@ -184,9 +195,9 @@ async fn try_update(
 }
 
 async fn delete(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
-    deps.items
-        .remove(&request.caller, store_from_path(&deps, &request)?.id)
-        .await?;
+    let store = store_from_path(&deps, &request)?;
+    versions::erase_earlier_versions(&deps.knowledge_service, &request.caller, &store).await?;
+    deps.items.remove(&request.caller, store.id).await?;
     objects::deleted_response(objects::path_segment(&request, 1), "vector_store.deleted")
 }
 
@@ -245,10 +256,16 @@ async fn store_object(deps: &VectorStoreRouteDeps, item: &ProjectItem) -> Result
     let totals = knowledge::totals(&deps.knowledge_service, item);
     let (status, counts) =
         documents::file_counts([totals.in_progress, totals.completed, totals.failed]);
+    let unserved_models: Vec<_> = base
+        .unserved_models(&deps.knowledge_service)
+        .into_iter()
+        .map(|(model, state)| json!({"model": model, "state": state}))
+        .collect();
     Ok(json!({
         "id": format!("{VECTOR_STORE_ID_PREFIX}{}", item.id), "object": "vector_store", "created_at": objects::created_at(item),
         "name": settings.name, "metadata": settings.metadata, "model": settings.model,
         "vision_model": settings.vision_model, "status": status, "needs_reindex": needs_reindex,
         "file_counts": counts, "usage_bytes": totals.bytes, "last_active_at": null, "expires_at": null,
+        "unserved_models": unserved_models,
     }))
 }

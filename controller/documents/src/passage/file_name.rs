@@ -16,8 +16,13 @@ const GENERIC_FILE_NAME_WORDS: &str = "scan scanned img image dsc photo picture 
 /// Longer ones come first.
 const GENERIC_CHINESE_FILE_NAME_WORDS: &str = "扫描全能王 演示文稿 扫描件 工作簿 工作表 未命名 无标题 扫描 新建 文本 文档 文件 副本 附件 微信 图片 照片 截图";
 
-/// Returns the words with spaces between them. A meaningless name has none.
-pub fn words(filename: &str) -> String {
+/// Returns the words of a name and its folders, with spaces between them. A meaningless name has none.
+pub fn words(path: &str) -> String {
+    let names = path.split('/').map(words_of_name);
+    Vec::from_iter(names.filter(|words| !words.is_empty())).join(" ")
+}
+
+fn words_of_name(filename: &str) -> String {
     let is_extension = |extension: &str| {
         extension.len() <= 8 && extension.bytes().all(|byte| byte.is_ascii_alphabetic())
     };
@@ -90,6 +95,7 @@ mod tests {
             ("A4701.md", "A4701"),
             ("9f3a12c0.pdf", "9f3a12c0"),
             ("scan0012.pdf", ""),
+            ("retail/new/scan0012.pdf", "retail"),
             ("Copy of Document (12).docx", ""),
             ("新建 Microsoft Word 文档 - 副本.docx", ""),
             ("", ""),

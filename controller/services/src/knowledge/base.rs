@@ -7,12 +7,12 @@
 //! reindexed, it has no vectors in that space, and only the keyword search finds it.
 
 use izar_common::blob;
-use izar_common::id::{Hash, ItemId, ProjectId, TurnId};
+use izar_common::id::{DeploymentId, Hash, ItemId, ProjectId, TurnId};
 use izar_documents::embedded_passages::EmbeddedPassages;
 use izar_inference::auth::ApiCaller;
 use izar_inference::error::Error;
 use izar_inference::items::{ordered_after, retry_on_conflict};
-use izar_inference::models::ResolvedModel;
+use izar_inference::models::{ResolvedModel, find_deployment};
 use izar_inference::request_context::RequestContext;
 use izar_state::ReplicatedState;
 use izar_state::items::knowledge_bases::SearchableFile;
@@ -224,6 +224,29 @@ impl KnowledgeBase {
         } else {
             knowledge_service.cached_compatibility(&self.item, self.compatibility_key(revision))
         }
+    }
+
+    /// The models that it needs and that this site does not serve, each with `missing`, `stopped` or `changed`.
+    pub fn unserved_models(
+        &self,
+        knowledge_service: &KnowledgeService,
+    ) -> Vec<(&DeploymentId, &'static str)> {
+        let config = knowledge_service.models.config();
+        let has_other_vectors =
+            |revision| self.is_served_by(knowledge_service, revision) == Some(false);
+        let state_of = |name: &DeploymentId| match find_deployment(&config, name.as_str()) {
+            None if config.routes.contains_key(name) => None,
+            None => Some("missing"),
+            Some(deployment) if deployment.replicas == 0 => Some("stopped"),
+            Some(deployment) if *name == self.settings.model => {
+                has_other_vectors(deployment.revision).then_some("changed")
+            }
+            Some(_) => None,
+        };
+        let names = std::iter::once(&self.settings.model).chain(&self.settings.vision_model);
+        names
+            .filter_map(|name| Some((name, state_of(name)?)))
+            .collect()
     }
 
     /// Whether any of the oldest documents needs reindexing. `izar knowledge reindex` reaches those last.

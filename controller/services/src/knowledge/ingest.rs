@@ -18,7 +18,7 @@ use izar_inference::request_context::RequestContext;
 use izar_state::access::policy::ApiOperationScope;
 use izar_state::items::{ItemKind, ProjectItem};
 
-use super::ocr::DocumentOcr;
+use super::ocr::{DocumentOcr, check_forced_ocr};
 use super::reindex::INGEST_EDITION_WITH_PASSAGE_CONTEXT;
 use super::{
     DocumentMetadata, IngestedPassagesMetadata, KnowledgeBase, KnowledgeBaseSettings,
@@ -66,7 +66,7 @@ pub async fn check_file(
         ..=1 => Err(izar_documents::document::Error::Empty),
         _ => reader::check_start(
             named.unwrap_or_default(),
-            settings.scan_policy(),
+            settings.scan_policy(false),
             &knowledge_service.items.read_part(file, 1).await?,
         ),
     };
@@ -107,6 +107,8 @@ pub async fn ingest(
             },
             memory,
         ) = read_content(knowledge_service, document, &base.settings, &metadata).await?;
+        let depends_on_vision_model = paragraphs.iter().any(|one| one.read_by.is_some())
+            || warnings.iter().any(|warning| !warning.pages.is_empty());
         let has_subjects = metadata.edition >= Some(INGEST_EDITION_WITH_PASSAGE_CONTEXT);
         let (passages, memory) = threads
             .run_at_low_priority(tenant, move || {
@@ -120,8 +122,12 @@ pub async fn ingest(
         let result = knowledge_service
             .items
             .new_child_item(document, ItemKind::Passages);
-        let space = base.embedding_space;
-        let outcome = IngestedPassagesMetadata { warnings, space };
+        let outcome = IngestedPassagesMetadata {
+            warnings,
+            space: base.embedding_space,
+            depends_on_vision_model,
+            vision_model: base.settings.vision_model,
+        };
         knowledge_service
             .items
             .put(result, &outcome, &content)
@@ -177,8 +183,13 @@ async fn read_content(
     memory.grow_for_file(file.bytes as usize)?;
     let file = knowledge_service.items.read_content(&file).await?;
     let reserve = |bytes| memory.grow_for_file(bytes).map_err(Error::from);
+    if metadata.forces_ocr {
+        // A change at the other site can have replaced the settings since the document was added.
+        check_forced_ocr(knowledge_service, settings)?;
+    }
+    let scan_policy = settings.scan_policy(metadata.forces_ocr);
     let mut content =
-        reader::read_document(&metadata.filename, settings.scan_policy(), &file, reserve).await?;
+        reader::read_document(&metadata.filename, scan_policy, &file, reserve).await?;
     drop(process_permit);
 
     if let Some(model) = &settings.vision_model

@@ -6,6 +6,7 @@
 use izar_common::chat::{ChatMessage, FinishReason, MessageRole};
 use izar_common::id::DeploymentId;
 use izar_common::image::{AttachmentSource, MessageAttachment};
+use izar_common::wire::level::FEATURE_LEVEL_6;
 use izar_documents::document::DocumentContent;
 use izar_documents::document::scan::{OcrPageResult, OcrTranscript};
 use izar_documents::reader;
@@ -21,8 +22,8 @@ use izar_inference::models::ResolvedModel;
 use izar_inference::request_context::RequestContext;
 use izar_text::ImageProcessor;
 
-use super::KnowledgeService;
 use super::ingest::INGEST_RETRY_TIMEOUT;
+use super::{KnowledgeBaseSettings, KnowledgeService};
 
 /// The field of a knowledge base that names the model.
 const VISION_MODEL_FIELD: &str = "vision_model";
@@ -45,7 +46,7 @@ enum OcrPageError {
     Other(Error),
 }
 
-/// Checks the vision model that a new knowledge base names.
+/// Checks the vision model that a request names for a knowledge base.
 pub fn check_vision_model(
     knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
@@ -59,6 +60,23 @@ pub fn check_vision_model(
         ));
     }
     Ok(model.deployment)
+}
+
+/// Refuses to force OCR where it would not happen.
+pub fn check_forced_ocr(
+    knowledge_service: &KnowledgeService,
+    settings: &KnowledgeBaseSettings,
+) -> Result<(), Error> {
+    let state = knowledge_service.raft.state();
+    let message = if settings.vision_model.is_none() {
+        "`ocr` needs a `vision_model`; set one with: izar knowledge reindex NAME --vision-model MODEL"
+    } else if state.read(|state| state.shared_feature_level()) < FEATURE_LEVEL_6 {
+        // A leader of an earlier release would read the document as usual.
+        "`ocr` needs feature level 6; finish the upgrade first"
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid("ocr", message))
 }
 
 impl DocumentOcr<'_> {

@@ -18,7 +18,7 @@ use super::{
 
 /// The edition of a new knowledge base. Add one when the parsers have improved so much that stored documents are worth
 /// reindexing. What version 0.1.0 stored has no edition, and keeps its texts and scores.
-pub const NEWEST_EDITION: Option<u16> = Some(INGEST_EDITION_WITH_PASSAGE_CONTEXT);
+pub const NEWEST_EDITION: Option<u16> = Some(4);
 
 /// From this edition on, a passage knows its document and its record.
 pub(super) const INGEST_EDITION_WITH_PASSAGE_CONTEXT: u16 = 3;
@@ -88,7 +88,18 @@ pub async fn needs_reindex(
     .await
 }
 
-/// Whether a document is of an edition before `min_edition`, or has the vectors of an earlier model.
+/// Whether an original's current document was read with forced OCR.
+pub async fn has_forced_ocr(
+    knowledge_service: &KnowledgeService,
+    original: &ProjectItem,
+) -> Result<bool, Error> {
+    let state = knowledge_service.raft.state();
+    let document = state.read(|state| state.current_document(original));
+    let metadata: DocumentMetadata = knowledge_service.items.read_label(&document).await?;
+    Ok(metadata.forces_ocr)
+}
+
+/// Whether a document is of an edition before `min_edition`, or has the vectors or the scans of an earlier model.
 pub(super) async fn is_outdated(
     knowledge_service: &KnowledgeService,
     base: &KnowledgeBase,
@@ -103,21 +114,23 @@ pub(super) async fn is_outdated(
     Ok(match passages {
         _ if metadata.edition < min_edition => true,
         Some(passages) => {
-            IngestedPassagesMetadata::load(knowledge_service, &passages)
-                .await?
-                .space
-                != base.embedding_space
+            let ingested = IngestedPassagesMetadata::load(knowledge_service, &passages).await?;
+            ingested.space != base.embedding_space
+                || (ingested.depends_on_vision_model
+                    && ingested.vision_model != base.settings.vision_model)
         }
         None => false,
     })
 }
 
-/// Begins to reindex an original, unless an up-to-date document has succeeded or is under way.
+/// Begins to reindex an original, unless an up-to-date document has succeeded or is under way. Without
+/// `forces_ocr`, it is read in the same way as before.
 pub async fn begin(
     knowledge_service: &KnowledgeService,
     caller: &ApiCaller,
     base: &KnowledgeBase,
     original: &ProjectItem,
+    forces_ocr: Option<bool>,
 ) -> Result<(), Error> {
     let items = &knowledge_service.items;
     let reindexed = items.owned_items(original, &ItemKind::Document);
@@ -125,12 +138,22 @@ pub async fn begin(
     let has_failed = items
         .result_or_failure(newest)
         .is_some_and(|ending| ending.kind == ItemKind::Failure);
-    if !has_failed && !is_outdated(knowledge_service, base, newest, NEWEST_EDITION).await? {
+    let previous: DocumentMetadata = items.read_label(newest).await?;
+    let forces_ocr = match forces_ocr {
+        Some(wanted) => wanted,
+        None if has_failed => has_forced_ocr(knowledge_service, original).await?,
+        None => previous.forces_ocr,
+    };
+    if !has_failed
+        && forces_ocr == previous.forces_ocr
+        && !is_outdated(knowledge_service, base, newest, NEWEST_EDITION).await?
+    {
         return Ok(());
     }
     let metadata = DocumentMetadata {
         edition: NEWEST_EDITION,
-        ..items.read_label(newest).await?
+        forces_ocr,
+        ..previous
     };
     let document = items.new_item(caller, ItemKind::Document, original.lineage());
     items

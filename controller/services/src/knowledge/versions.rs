@@ -92,6 +92,28 @@ pub async fn replace(
     knowledge_service.items.put(item, &(), &[]).await.map(drop)
 }
 
+/// Erases the files of all earlier versions in a knowledge base, except those that anything else needs. There can be
+/// too many for one command, so this goes before the removal of the base, which can then be repeated.
+pub async fn erase_earlier_versions(
+    knowledge_service: &KnowledgeService,
+    caller: &ApiCaller,
+    knowledge_base: &ProjectItem,
+) -> Result<(), Error> {
+    let state = knowledge_service.raft.state();
+    let project = &knowledge_base.project;
+    // Oldest first: below feature level 6, erasing a version erases only the documents before it, not their files.
+    for id in state.read(|state| state.replacement_ids(knowledge_base)) {
+        if let Some(file) = state.read(|state| state.file_left_by_replacement(project, id)) {
+            match knowledge_service.items.remove(caller, file).await {
+                Ok(()) | Err(Error::UnknownItem { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        tokio::task::consume_budget().await;
+    }
+    Ok(())
+}
+
 /// The files of the versions that an original has replaced, newest first.
 pub fn replaced_files(knowledge_service: &KnowledgeService, original: &ProjectItem) -> Vec<ItemId> {
     let state = knowledge_service.raft.state();

@@ -79,13 +79,13 @@ fn knowledge_base_routes() -> Vec<RouteDoc> {
         ),
         post_json(
             "/v1/vector_stores/{id}",
-            "Changes the name, the metadata or the embedding model of a knowledge base",
+            "Changes the name, the metadata or the models of a knowledge base",
             "vector_store",
             json!({}),
         ),
         delete_object(
             "/v1/vector_stores/{id}",
-            "Erases a knowledge base",
+            "Erases a knowledge base, and the earlier versions of its documents",
             "vector_store.deleted",
         ),
         post_json(
@@ -124,7 +124,7 @@ fn knowledge_base_routes() -> Vec<RouteDoc> {
         ),
         post_object(
             "/v1/vector_stores/{id}/files/{file}/reindex",
-            "Reads a document again with the current readers",
+            "Reads a document again with the current readers, or with `ocr` by the vision model",
             document,
         ),
         post_object(

@@ -43,6 +43,8 @@ pub struct Addition {
     /// The file of the document that this one replaces. OpenAI does not have this field.
     #[serde(alias = "replace")]
     replaces: Option<String>,
+    /// Whether to force OCR. Without it, a new version is read like the old one. OpenAI does not have this field.
+    ocr: Option<bool>,
     expires_after: Option<IgnoredAny>,
 }
 
@@ -51,6 +53,7 @@ pub struct ValidatedVectorStoreFile {
     file: ItemId,
     metadata: DocumentMetadata,
     has_attributes: bool,
+    has_ocr_choice: bool,
     replaces: Option<ItemId>,
 }
 
@@ -73,12 +76,14 @@ impl Addition {
         ids: Option<Vec<String>>,
         attributes: Option<DocumentAttributes>,
         chunking_strategy: Option<Chunking>,
+        ocr: Option<bool>,
     ) -> Vec<Self> {
         let to_addition = |file_id| Self {
             file_id,
             attributes: attributes.clone(),
             chunking_strategy,
             replaces: None,
+            ocr,
             expires_after: None,
         };
         // One file too many is enough for `validate_additions` to refuse the request.
@@ -143,6 +148,11 @@ pub async fn validate_additions(
         let UploadedFileMetadata { name: filename, .. } = deps.items.read_label(&file).await?;
         knowledge::check_file(&deps.knowledge_service, settings, &file, &filename).await?;
 
+        let forces_ocr = addition.ocr == Some(true);
+        if forces_ocr {
+            knowledge::check_forced_ocr(&deps.knowledge_service, settings)?;
+        }
+
         let replaces = addition
             .replaces
             .map(|id| objects::parse_id(FILE_ID_PREFIX, &id))
@@ -165,11 +175,14 @@ pub async fn validate_additions(
             return Err(Error::invalid("chunking_strategy", message));
         }
         if let Some(duplicate) = validated.iter().find(|other| other.file == file.id) {
-            if duplicate.metadata.attributes == attributes && duplicate.replaces == replaces {
+            if duplicate.metadata.attributes == attributes
+                && duplicate.replaces == replaces
+                && duplicate.metadata.forces_ocr == forces_ocr
+            {
                 continue;
             }
             let message = format!(
-                "{} is named twice, with different attributes or `replaces`",
+                "{} is named twice, with different attributes, `replaces` or `ocr`",
                 addition.file_id
             );
             return Err(Error::invalid("attributes", message));
@@ -180,11 +193,13 @@ pub async fn validate_additions(
             tokens,
             overlap,
             edition: None,
+            forces_ocr,
         };
         validated.push(ValidatedVectorStoreFile {
             file: file.id,
             metadata,
             has_attributes,
+            has_ocr_choice: addition.ocr.is_some(),
             replaces,
         });
     }
@@ -250,6 +265,10 @@ async fn try_add_document(
             )];
             if let Some(replaced) = replaced.last() {
                 item = ordered_after(replaced, item);
+                if !addition.has_ocr_choice {
+                    metadata.forces_ocr =
+                        reindex::has_forced_ocr(knowledge_service, replaced).await?;
+                }
                 if !addition.has_attributes {
                     let (attributes, unchanged) =
                         versions::read_attributes(knowledge_service, replaced).await?;
@@ -330,6 +349,17 @@ async fn check_against_store(
             addition.file
         );
         return Err(Error::invalid("attributes", message));
+    }
+    if let Some(document) = &existing
+        && addition.has_ocr_choice
+        && reindex::has_forced_ocr(knowledge_service, document).await?
+            != addition.metadata.forces_ocr
+    {
+        let message = format!(
+            "{FILE_ID_PREFIX}{} is in the knowledge base with another `ocr`; send that to its `/reindex` instead",
+            addition.file
+        );
+        return Err(Error::invalid("ocr", message));
     }
     // A client may repeat a request whose response it lost.
     let replaced = existing.map(|document| versions::replaced_files(knowledge_service, &document));

@@ -14,7 +14,8 @@ use izar_gateway::request::AuthorizedRequest;
 use izar_inference::error::Error;
 use izar_inference::items::{IngestOrTuningFailureReason, UploadedFileMetadata};
 use izar_services::knowledge::{
-    IngestedPassagesMetadata, KnowledgeBase, documents_of, file_of, reindex, versions, withdrawals,
+    IngestedPassagesMetadata, KnowledgeBase, check_forced_ocr, documents_of, file_of, reindex,
+    versions, withdrawals,
 };
 use izar_state::items::knowledge_bases::DocumentStatus;
 use izar_state::items::{ItemKind, ProjectItem};
@@ -44,6 +45,14 @@ struct Additions {
     #[serde(alias = "replace")]
     replaces: Option<IgnoredAny>,
     expires_after: Option<IgnoredAny>,
+    ocr: Option<bool>,
+}
+
+/// The optional body of a request to reindex.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Reindexing {
+    ocr: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -239,6 +248,13 @@ async fn delete(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> 
 async fn reindex(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) -> HandlerResult {
     let documents = documents_from_path(&deps, &request)?;
     let base = load_knowledge_base(&deps, &request).await?;
+    let Reindexing { ocr } = match request.body.trim_ascii() {
+        b"" | b"null" => Reindexing::default(),
+        json => body::parse_json(json)?,
+    };
+    if ocr == Some(true) {
+        check_forced_ocr(&deps.knowledge_service, &base.settings)?;
+    }
     // Check the embedding model first. Otherwise, a knowledge base that cannot be searched would be reported as up to
     // date.
     Box::pin(base.embedder_for_queries(&deps.knowledge_service, &request.caller, &request.ctx))
@@ -248,6 +264,7 @@ async fn reindex(deps: Arc<VectorStoreRouteDeps>, request: AuthorizedRequest) ->
         &request.caller,
         &base,
         &documents[0],
+        ocr,
     )
     .await?;
     json_response(&document_object(&deps, &base, &documents[0]).await?)
@@ -296,6 +313,7 @@ async fn create_batch(
         chunking_strategy,
         replaces,
         expires_after,
+        ocr,
     } = body::parse_json(&request.body)?;
     refuse_expiry(expires_after)?;
     if replaces.is_some() {
@@ -303,6 +321,10 @@ async fn create_batch(
             "replaces",
             "`replaces` belongs into an entry of `files`",
         ));
+    }
+    if ocr.is_some() && files.is_some() {
+        let message = "with `files`, `ocr` belongs into each of its entries";
+        return Err(Error::invalid("ocr", message));
     }
     // Each file gets a copy of the attributes.
     let bytes = attributes
@@ -318,7 +340,7 @@ async fn create_batch(
                 .map_or(0, Vec::len)
                 .min(MAX_VECTOR_STORE_FILES_PER_REQUEST),
     )?;
-    let mut additions = Addition::for_files(file_ids, attributes, chunking_strategy);
+    let mut additions = Addition::for_files(file_ids, attributes, chunking_strategy, ocr);
     additions.extend(files.into_iter().flatten());
     if additions.is_empty() {
         return Err(Error::required("file_ids"));
@@ -423,6 +445,11 @@ async fn document_object(
             .iter()
             .map(|file| format!("{FILE_ID_PREFIX}{file}")),
     );
+    let has_forced_ocr = if reindexing.is_null() {
+        metadata.forces_ocr
+    } else {
+        reindex::has_forced_ocr(knowledge_service, document).await?
+    };
     let error = last_error(deps, result.as_ref()).await?;
     let file = deps
         .items
@@ -443,7 +470,7 @@ async fn document_object(
         "status": result_status(result.as_ref()), "last_error": error, "usage_bytes": result.map_or(0, |item| item.bytes),
         "filename": metadata.filename, "attributes": metadata.attributes,
         "chunking_strategy": {"type": "static", "static": size},
-        "file_bytes": file.bytes, "reindexing": reindexing, "withdrawn": is_withdrawn,
+        "file_bytes": file.bytes, "reindexing": reindexing, "withdrawn": is_withdrawn, "ocr": has_forced_ocr,
         "warnings": outcome.warnings, "replaces": replaces, "needs_reindex": needs_reindex,
         "expires_after": lifetime, "expires_at": lifetime_s.map(|seconds| objects::created_at(&file) + seconds),
     }))

@@ -41,6 +41,33 @@ impl ReplicatedState {
         versions
     }
 
+    /// The ids of all replacements in a knowledge base, for [`Self::file_left_by_replacement`].
+    pub fn replacement_ids(&self, knowledge_base: &ProjectItem) -> Vec<ItemId> {
+        let category = ItemKindDiscriminant::Replacement;
+        self.owned_ids_in_category(&knowledge_base.project, knowledge_base.id, category)
+            .collect()
+    }
+
+    /// The file that a replacement has made an earlier version, unless anything else needs it.
+    pub fn file_left_by_replacement(&self, project: &ProjectId, id: ItemId) -> Option<ItemId> {
+        let [knowledge_base, old_file, ..] = self.item(project, id)?.owners[..] else {
+            return None;
+        };
+        let file = self.item(project, old_file)?;
+        let retired: Vec<_> = self
+            .owned_items(&file, ItemKindDiscriminant::Document)
+            .filter(|document| document.owners[0] == knowledge_base && self.is_retired(document))
+            .collect();
+        self.files_used_only_by(&retired).pop().map(|file| file.id)
+    }
+
+    /// The knowledge bases that have a file, even as a withdrawn document or an earlier version.
+    pub fn knowledge_bases_with(&self, file: &ProjectItem) -> BTreeSet<ItemId> {
+        self.owned_items(file, ItemKindDiscriminant::Document)
+            .map(|document| document.owners[0])
+            .collect()
+    }
+
     /// The files of some documents, except those that another knowledge base has, or that an adapter was trained on.
     pub(crate) fn files_used_only_by(&self, documents: &[ProjectItem]) -> Vec<ProjectItem> {
         let ids = BTreeSet::from_iter(documents.iter().map(|document| document.id));
