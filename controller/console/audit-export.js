@@ -13,32 +13,38 @@ const encoder = new TextEncoder();
 
 /**
  * Returns the number of records.
- * @param {Record<string, string>} period
+ * @param {Record<string, string>} filter
  */
-export async function saveSigned(period) {
+export async function saveSigned(filter) {
   const controller = new AbortController();
-  const response = await send("GET", `/admin/v1/audit/export?${new URLSearchParams(period)}`, {
+  const response = await send("GET", `/admin/v1/audit/export?${new URLSearchParams(filter)}`, {
     signal: controller.signal,
   });
   /** @type {Record<string, BlobPart[]>} */
   const files = {};
   let [trail, records, bytes] = ["", 0, 0];
+  /** @param {string} extension @param {BlobPart} part */
+  const append = (extension, part) => (files[`${trail}.${extension}`] ??= []).push(part);
   for await (const line of lines(response, controller)) {
-    if (!line.startsWith("#")) {
-      const leaf = encoder.encode(`\0${line}`);
-      (files[`${trail}.jsonl`] ??= []).push(`${line}\n`);
-      (files[`${trail}.leaves`] ??= []).push(await crypto.subtle.digest("SHA-256", leaf));
-      records += 1;
-      bytes += leaf.length;
-      if (bytes <= LIMIT_BYTES) continue;
+    bytes += line.length;
+    if (bytes > LIMIT_BYTES) {
       controller.abort();
       throw new Error(
         t("The export is larger than {0}. Choose a shorter period, or use izar audit export.", size(LIMIT_BYTES)),
       );
     }
+    if (!line.startsWith("#")) {
+      append("jsonl", `${line}\n`);
+      append("leaves", await crypto.subtle.digest("SHA-256", encoder.encode(`\0${line}`)));
+      records += 1;
+      continue;
+    }
     const note = JSON.parse(line.slice(1));
     if (note.Failed) throw new Error(note.Failed);
-    trail = note.Trail;
+    trail = note.Trail ?? note.FilteredTrail ?? trail;
+    if (note.FilteredTrail) for (const extension of ["jsonl", "leaves", "checkpoints"]) append(extension, "");
+    if (note.Hashes) append("leaves", Uint8Array.from(atob(note.Hashes), (byte) => byte.charCodeAt(0)));
+    if (note.Checkpoint) append("checkpoints", note.Checkpoint);
     if (note.End) {
       // The signature covers the text, which parsing could change.
       files["manifest.json"] = [line.slice('#{"End":'.length, -1)];

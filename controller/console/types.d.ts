@@ -17,7 +17,7 @@ interface State {
   site: Site;
   /** Why `site` is out of date. */
   error: string | null;
-  allowsChanges: boolean;
+  readonly allowsChanges: boolean;
   /** The text in the filter box, and how many rows a table shows. */
   find: string;
   rows: number;
@@ -32,8 +32,6 @@ interface State {
   visit(hash: string): void;
   /** Builds the page anew. */
   reopen(): void;
-  /** Returns to the sign-in form. */
-  expire(): void;
 }
 
 interface Page {
@@ -87,7 +85,7 @@ interface Site {
   counts: Record<"agents" | "workers" | "gpus", [number, number]>;
   deployments: { rows: DeploymentRow[]; total: number };
   workers: { rows: WorkerRow[]; total: number };
-  alerts: { rows: { status: string }[] };
+  alerts: { rows: { rule: string; status: string }[] };
   firing: number;
   /** The tables have only the rows that matched the filter box. */
   isFiltered?: boolean;
@@ -104,6 +102,7 @@ interface DeploymentRow {
   /** Replicas with old settings that serve in place of missing ones. */
   serving_outdated?: number;
   wanted: number;
+  asleep?: boolean;
   queued: number;
   p95_ms: number | null;
   detail: string;
@@ -149,6 +148,8 @@ interface Tenant {
   time_zone: string;
   context_hours: number;
   context_mib: number;
+  share_prefix_cache?: boolean;
+  tokens_per_month?: number;
 }
 
 interface Project {
@@ -161,6 +162,7 @@ interface Project {
   deadline_ms: number;
   available: boolean;
   audit_texts: boolean;
+  tokens_per_month?: number;
   policy: Policy;
 }
 
@@ -188,7 +190,8 @@ interface Spent {
 }
 
 type Dimension = "tenant" | "project" | "key" | "model";
-type UsageLine = Spent & Record<Dimension | "day", string> & { estimated_tokens?: number };
+/** `cached_tokens` is null if it is unknown, and absent if the caller may not know it. */
+type UsageLine = Spent & Record<Dimension | "day", string> & { estimated_tokens?: number; cached_tokens?: number | null };
 
 /** Days whose usage may be incomplete. */
 interface UsageGap {
@@ -198,9 +201,11 @@ interface UsageGap {
 }
 
 interface QuotaMeter {
-  project: string;
+  tenant: string;
+  project: string | null;
   key: string | null;
   unit: "calls" | "tokens";
+  period: "day" | "month";
   used: number;
   limit: number;
 }
@@ -216,6 +221,7 @@ interface OwnKey extends Account {
   project: Account;
   tenant: string;
   resets_ms: number;
+  budgets?: { of: "project" | "tenant"; tokens_per_month: number; used: number | null; resets_ms: number }[];
 }
 
 /** An entry of `GET /v1/models`. Language models have `ready`, adapters `parent`, and others `task` and `available`. */
@@ -333,6 +339,7 @@ interface Store {
   model: string;
   usage_bytes: number;
   needs_reindex: boolean;
+  unserved_models?: { model: string; state: string }[];
   file_counts: { total: number; in_progress: number; failed: number };
 }
 
@@ -385,6 +392,36 @@ interface AuditRecord {
   changed_project?: string;
   differences?: Difference[];
   record: { what: unknown };
+}
+
+interface AuditRow {
+  at_ms: number;
+  site: string;
+  seq: number;
+  event: string;
+  kind: string;
+  request: string | null;
+  project: string | null;
+  key: string | null;
+  address: string | null;
+  user: string | null;
+  model: string | null;
+  status: number | null;
+  tokens: AuditTokens | null;
+  actor: string | null;
+  target: ChangeTarget | null;
+  records: AuditRecord[];
+}
+
+interface AuditTokens {
+  prompt_tokens: number;
+  cached_tokens: number;
+  completion_tokens: number;
+}
+
+interface ChangeTarget {
+  kind: string;
+  name: string;
 }
 
 interface Difference {

@@ -11,7 +11,7 @@ const DRAIN_MS = 86_400_000;
 
 const GOOD = ["leader", "follower", "connected", "ready", "healthy", "finished", "resolved", "active", "fits", "yes"];
 const BAD = ["unreachable", "disconnected", "agent_away", "backoff", "quarantined", "failed", "abandoned", "firing", "too large", "no", "lacking", "unavailable"];
-const NEUTRAL = ["running", "cancelled", "silenced", "unknown", "this site", "revoked", "hosted", "away", "retired", "not needed", "asleep", "stopped", "unloaded", "request", "event"];
+const NEUTRAL = ["running", "cancelled", "silenced", "unknown", "this site", "revoked", "hosted", "away", "retired", "not needed", "asleep", "stopped", "request", "read", "event"];
 const NOTED = ["change", "starting", "updating", "one replica fits", "downloaded, not deployed"];
 /** States whose names in the API are not the ones that people read. */
 const NAMES = { agent_away: "agent disconnected", backoff: "back-off" };

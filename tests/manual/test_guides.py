@@ -210,7 +210,7 @@ class WithEcho(Reader):
         curl = 'curl -H "Authorization: Bearer $(cat leaked.txt)"'
         chat = f"{CHAT} --model echo --key $(cat leaked.txt)"
         self.do(chat)
-        self.wait_for("izar audit search | grep turn_closed")
+        self.wait_for("izar audit search --records | grep turn_closed")
         self.do(f"""{curl} --fail-with-body {admin}/keys --json '{{"project": "default", "roles": ["security"]}}'""")
         self.do(f"{curl} {admin}/acts")
         self.follow(until="audit search")

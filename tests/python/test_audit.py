@@ -181,8 +181,8 @@ class Records(Audited):
         self.assertCountEqual([(row["kind"], row["status"]) for row in rows], [("request", "200")] * 3 + [("refused", "404")])
         shown = {row["request"]: (row["model"], row["prompt_tokens"], row["completion_tokens"]) for row in rows}
         for answer in answers:
-            self.assertEqual(shown[answer.id], ("echo", str(answer.usage.prompt_tokens), str(answer.usage.completion_tokens)))
-        self.assertEqual([row["request"] for row in self.rows(f"{project} --user bob --status 200")], [answers[1].id])
+            self.assertEqual(shown[answer._request_id], ("echo", str(answer.usage.prompt_tokens), str(answer.usage.completion_tokens)))
+        self.assertEqual([row["request"] for row in self.rows(f"{project} --user bob --status 200")], [answers[1]._request_id])
         self.assertEqual(len(self.rows(f"{project} --model echo")), 3)
         self.assertEqual(len(self.rows(f"--request {answers[0].id}")), 4, "its two records and its two texts")
 

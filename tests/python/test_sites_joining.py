@@ -32,9 +32,10 @@ class Joining(Sites):
             self.set_faults(cut=True)
             until(lambda: self.izar("tenants list", B) and self.partner(B))
             self.assertEqual(self.statuses(B, pair), {503})
-            self.izar(f"audit export --to {self.folder}/empty", B)
-            missing = self.izar(f"audit verify {self.folder}/empty", B)["missing"]
+            missing = self.izar(f"audit export --to {self.folder}/empty", B)["missing"]
             self.assertEqual(missing, [{"site": None, "life": None, "range": None}])
+            key = self.izar("audit key", B)["public_key"]
+            self.assertIn("unchanged, but incomplete", self.fails(f"audit verify {self.folder}/empty --key {key}", B))
 
             self.izar("models import --echo --name trial", B)
             for name in ("echo", "desk", "extra"):

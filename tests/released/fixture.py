@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import outside
-from testbed import CONTROLLERS, ROOT, Testbed
+from testbed import CONTROLLERS, ROOT, Failure, Testbed
 
 RELEASES = {version: ROOT / "tests/released" / version for version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0")}
 # Fields that describe running processes, what they can read now, or a single request, not stored data.
@@ -49,6 +49,9 @@ class Query:
         if "incomplete" in fields:
             # Usage has this gap only while the other site is out of reach.
             fields["incomplete"] = [gap for gap in fields["incomplete"] if gap["reason"] != "other_site"]
+        if self.line.startswith("audit search --key ") and "records" in fields:
+            # Up to 0.5.0, this search left out what other administrators had done to the key.
+            fields["records"] = [record for record in fields["records"] if record["key"] == self.line.split()[3]]
         return {name: value for name, value in fields.items() if name not in self.ignored}
 
 
@@ -123,8 +126,17 @@ def export_trails(testbed: Testbed, node: str, audit_key: str) -> Path:
     """Exports a controller's audit trails to a new folder, and verifies them."""
     folder = Path(tempfile.mkdtemp(dir=testbed.folder))
     testbed.izar(f"audit export --to {folder.name}", node)
-    testbed.izar(f"audit verify {folder.name} --key {audit_key}")
+    verify_unchanged(testbed, folder.name, audit_key)
     return folder
+
+
+def verify_unchanged(testbed: Testbed, path: str, audit_key: str) -> None:
+    """Accepts an export that names missing records: the fixtures have lost sites, and records that are in transit."""
+    try:
+        testbed.izar(f"audit verify {path} --key {audit_key}")
+    except Failure as failure:
+        if "is unchanged, but incomplete" not in str(failure):
+            raise
 
 
 def job_events(testbed: Testbed, fixture: Fixture) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 //! `izar audit export` and `izar audit verify`.
 
-use std::io::BufReader;
+use std::fs::File;
+use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -9,34 +10,36 @@ use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use izar_admin_types::audit::proof::AuditProofBundle;
 use izar_admin_types::audit::{MissingAuditRecords, is_gap_omitted};
-use izar_cluster::audit::export::{self, AuditExportManifestEntry};
+use izar_cluster::audit::export::{self, AuditExportFilter, AuditExportManifestEntry};
 use izar_cluster::audit::verify::{self, AuditExportVerificationReport, TrailVerificationReport};
 use izar_common::id::Hash;
 use serde_json::json;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 
-use super::AuditPeriodArgs;
+use super::filter::AuditScopeArgs;
 use crate::{GlobalArgs, show};
 
 const AUDIT_EXPORT_BUFFER_BYTES: usize = 1 << 20;
+/// A public key has 64 digits. The rest is room for white space.
+const MAX_KEY_FILE_BYTES: u64 = 1024;
 
 #[derive(Debug, Args)]
 pub struct AuditExportArgs {
     /// A new or empty folder
     #[arg(long, value_name = "DIR")]
     to: PathBuf,
-    // The export has whole segments, so it can begin earlier and end later.
     #[command(flatten)]
-    period: AuditPeriodArgs,
+    scope: AuditScopeArgs,
     /// Also write the records in the Common Event Format
     #[arg(long)]
     cef: bool,
 }
 
 pub async fn run(
-    AuditExportArgs { to, period, cef }: AuditExportArgs,
+    AuditExportArgs { to, scope, cef }: AuditExportArgs,
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
+    scope.check()?;
     let name = to.display().to_string();
     let listing = std::fs::create_dir_all(&to).and_then(|()| std::fs::read_dir(&to));
     let is_empty = listing
@@ -48,7 +51,8 @@ pub async fn run(
         "{name} is not empty; name a new folder, or remove this one if an interrupted export left it"
     );
 
-    let path = globals.listing_path(&format!("/v1/audit/export?{}", period.query_parameters()));
+    let parameters = scope.query_parameters();
+    let path = globals.listing_path(&format!("/v1/audit/export?{parameters}"));
     let body = globals.admin().download(&path).await?.into_data_stream();
     let stream = SyncIoBridge::new(StreamReader::new(body.map_err(std::io::Error::other)));
     let receive = move || {
@@ -60,43 +64,57 @@ pub async fn run(
     };
     let manifest = tokio::task::spawn_blocking(receive).await?;
     let manifest = manifest.with_context(|| format!("the export in {name} is incomplete"))?;
+    ensure!(
+        parameters.is_empty() == manifest.filter.is_empty(),
+        "the controller is too old to leave records out, so {name} has more than was asked for; remove it, and export from an upgraded controller"
+    );
     show::print(globals.json, &manifest, |manifest| {
-        let describe = |(trail, AuditExportManifestEntry { runs, .. }): (
-            &String,
-            &AuditExportManifestEntry,
-        )| {
-            let records: u64 = runs.iter().map(|(first, last)| last + 1 - first).sum();
+        let describe = |(trail, entry): (&String, &AuditExportManifestEntry)| {
+            let records = entry.record_count();
             format!("wrote {records} records to {name}/{trail}.jsonl\n")
         };
         let written: String = manifest.trails.iter().map(describe).collect();
-        written + &describe_missing(&manifest.missing)
+        written + &describe_filter(&manifest.filter) + &describe_missing(&manifest.missing)
     })
 }
 
-pub fn verify(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
+/// Succeeds only for an export that is unchanged, complete, and signed with `key`.
+pub fn verify(path: &Path, key: Option<&str>, as_json: bool) -> anyhow::Result<()> {
+    let trusted_key = key.map(read_public_key).transpose()?;
     if !path.is_dir() {
         return verify_proofs(path, trusted_key, as_json);
     }
     let report = verify::verify_export(path, trusted_key)?;
+    show::print(as_json, &report, format_report)?;
     let is_intact = report.trails.iter().all(|trail| trail.faults.is_empty());
-    show::print(as_json, &report, |report| {
-        let mut text = format_report(report);
-        if is_intact {
-            let verdict = if report.missing.is_empty() {
-                "intact"
-            } else {
-                "unchanged, but incomplete"
-            };
-            text += &format!(
-                "the export of {} UTC is {verdict}\n",
-                show::time(report.created_ms)
-            );
-            text += &untrusted_key_warning(report.public_key, trusted_key);
-        }
-        text
-    })?;
     ensure!(is_intact, "the export is not intact");
+    require_trusted_key(report.public_key, trusted_key)?;
+    let export = format!("the export of {} UTC", show::time(report.created_ms));
+    ensure!(
+        report.missing.is_empty(),
+        "{export} is unchanged, but incomplete"
+    );
+    if !as_json {
+        show::write(&format!("{export} is intact\n"))?;
+    }
     Ok(())
+}
+
+/// Takes the key's digits, or the name of a file that has them.
+fn read_public_key(argument: &str) -> anyhow::Result<Hash> {
+    if let Ok(key) = argument.trim().parse() {
+        return Ok(key);
+    }
+    let mut content = Vec::new();
+    let read = File::open(argument)
+        .and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut content));
+    read.with_context(|| {
+        format!("--key: {argument} is neither the output of `izar audit key` nor a readable file")
+    })?;
+    let key = String::from_utf8_lossy(&content).trim().parse().ok();
+    key.with_context(|| {
+        format!("--key: {argument} holds no public key; write it with `izar audit key`")
+    })
 }
 
 fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyhow::Result<()> {
@@ -112,6 +130,7 @@ fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyho
     );
     let public_key = trusted_key.unwrap_or(bundle.public_key);
     let records = bundle.verify(public_key)?;
+    require_trusted_key(public_key, trusted_key)?;
     show::print(
         as_json,
         &json!({"public_key": public_key, "records": records}),
@@ -123,23 +142,24 @@ fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyho
                     record.seq, record.site
                 )
             });
-            lines.collect::<String>() + &untrusted_key_warning(public_key, trusted_key)
+            lines.collect()
         },
     )
 }
 
 fn format_report(report: &AuditExportVerificationReport) -> String {
     let row = |trail: &TrailVerificationReport| {
+        let if_any = |text: String| show::or_dash((trail.records > 0).then_some(text));
         vec![
             trail.name.clone(),
-            format!("{} to {}", trail.first, trail.last),
+            if_any(format!("{} to {}", trail.first, trail.last)),
             show::or_dash(
                 trail
                     .checkpointed
                     .map(|(first, last)| format!("{first} to {last}")),
             ),
-            show::time(trail.first_ms),
-            show::time(trail.last_ms),
+            if_any(show::time(trail.first_ms)),
+            if_any(show::time(trail.last_ms)),
         ]
     };
     let rows: Vec<_> = report.trails.iter().map(row).collect();
@@ -153,12 +173,50 @@ fn format_report(report: &AuditExportVerificationReport) -> String {
         ],
         &rows,
     );
-    text.extend(report.trails.iter().filter_map(describe_beginning));
-    text.extend(report.trails.iter().flat_map(describe_omitted));
+    text += &describe_filter(&report.filter);
+    let is_filtered = !report.filter.is_empty();
+    for trail in &report.trails {
+        if is_filtered {
+            let TrailVerificationReport {
+                name,
+                records,
+                hashes,
+                ..
+            } = trail;
+            text +=
+                &format!("{name}: {records} records match, and {hashes} others are only hashes\n");
+        }
+        // With a filter, the first record says nothing about where a copy begins.
+        if !is_filtered || trail.beginning.is_some() {
+            text.extend(describe_beginning(trail));
+        }
+        text.extend(describe_omitted(trail));
+    }
     for TrailVerificationReport { name, faults, .. } in &report.trails {
         text.extend(faults.iter().map(|fault| format!("{name}: {fault}\n")));
     }
     text + &describe_missing(&report.missing)
+}
+
+fn describe_filter(filter: &AuditExportFilter) -> String {
+    if filter.is_empty() {
+        return String::new();
+    }
+    let parts = [
+        filter.tenant.as_ref().map(|name| format!("tenant {name}")),
+        filter
+            .project
+            .as_ref()
+            .map(|name| format!("project {name}")),
+        filter
+            .since_ms
+            .map(|ms| format!("from {} UTC", show::time(ms))),
+        filter
+            .until_ms
+            .map(|ms| format!("before {} UTC", show::time(ms))),
+    ];
+    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    format!("filter: {}\n", parts.join(", "))
 }
 
 fn describe_missing(missing: &[MissingAuditRecords]) -> String {
@@ -195,13 +253,11 @@ fn describe_beginning(trail: &TrailVerificationReport) -> Option<String> {
     }
 }
 
-/// Warns unless the user gave a trusted key, because whoever can change an export can also sign it with a key of their
-/// own.
-fn untrusted_key_warning(public_key: Hash, trusted_key: Option<Hash>) -> String {
-    match trusted_key {
-        Some(_) => String::new(),
-        None => format!(
-            "this holds only if {public_key} is the cluster's key; compare it, or pass --key\n"
-        ),
-    }
+/// Whoever can change an export or a proof can also sign it with a key of their own.
+fn require_trusted_key(named_key: Hash, trusted_key: Option<Hash>) -> anyhow::Result<()> {
+    ensure!(
+        trusted_key.is_some(),
+        "nothing shows that the signing key {named_key} is the cluster's; pass the output of `izar audit key` with --key"
+    );
+    Ok(())
 }

@@ -1,5 +1,5 @@
 //! `izar bench audit`: writes a large audit trail to a temporary folder with the controller's own code, and
-//! measures searches, the export and its verification.
+//! measures searches, exports and their verification.
 
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
@@ -7,16 +7,20 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use izar_admin_types::audit::MAX_AUDIT_PAGE_RECORDS;
+use izar_cluster::audit::export::AuditExportFilter;
 use izar_cluster::audit::index::AuditIndexStore;
 use izar_cluster::audit::search::{self, AuditScanStart, AuditSearchQuery};
-use izar_cluster::audit::{export, verify};
+use izar_cluster::audit::{export, rows, verify};
 use izar_common::chat::{FinishReason, TokenUsage};
 use izar_common::clock::{Hlc, wall_ms};
 use izar_common::id::{ApiKeyId, Hash, ProjectId, SiteId, TurnId};
 use izar_common::seal::MasterKey;
 use izar_common::seal::audit::AuditKey;
 use izar_consensus::store::{StateStore, StateWriteBatch, StoreReader};
-use izar_state::audit::{AuditCheckpoint, AuditEvent, AuditFrameBuffer, AuditRecord};
+use izar_state::audit::{
+    AuditCheckpoint, AuditEvent, AuditFrameBuffer, AuditRecord, AuditTrailPosition,
+};
 use izar_state::base::merkle::{self, MerkleFrontier};
 use izar_state::command::ControllerIncarnation;
 use izar_state::turns::{
@@ -31,6 +35,8 @@ use crate::show;
 const BENCH_TURNS_PER_AUDIT_CHECKPOINT: u64 = 5_000;
 const AUDIT_BENCH_API_KEY_COUNT: u64 = 1_000;
 const AUDIT_BENCH_SEARCH_PAGE_RECORDS: usize = 100;
+const AUDIT_BENCH_PROJECT: &str = "project-7";
+const DAY_MS: u64 = 86_400_000;
 
 #[derive(Debug, Args)]
 pub struct AuditBenchArgs {
@@ -74,42 +80,89 @@ pub fn run(args: &AuditBenchArgs, as_json: bool) -> anyhow::Result<()> {
         );
     }
 
-    let exported = tempfile::tempdir_in(folder.path())?;
-    let started = Instant::now();
-    let (reader, writer) = std::io::pipe()?;
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            export::send(
-                &store_reader,
-                &indexes,
-                &site,
-                (0, u64::MAX),
-                &key,
-                Vec::new(),
-                writer,
-            )
-        });
-        export::receive(
-            BufReader::with_capacity(1 << 20, reader),
-            exported.path(),
-            false,
-        )
-    })?;
-    report.insert("exported_per_s".into(), rate(started));
+    // The trail has a record for each millisecond, so up to 86 million are all of this day.
+    let day = AuditExportFilter {
+        since_ms: Some(wall_ms() - DAY_MS),
+        until_ms: Some(wall_ms() + DAY_MS),
+        tenant: None,
+        project: Some(AUDIT_BENCH_PROJECT.to_owned()),
+    };
+    report.extend(measure_listings(&store_reader, &indexes, &day)?);
 
-    let started = Instant::now();
-    let verified = verify::verify_export(exported.path(), Some(key.public_key()))?;
-    ensure!(
-        verified.trails.iter().all(|trail| trail.faults.is_empty()),
-        "{verified:?}"
-    );
-    report.insert("verified_per_s".into(), rate(started));
+    for (prefix, filter) in [("", AuditExportFilter::default()), ("day_", day)] {
+        let exported = tempfile::tempdir_in(folder.path())?;
+        let started = Instant::now();
+        let (reader, writer) = std::io::pipe()?;
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                export::send(
+                    &store_reader,
+                    &indexes,
+                    &site,
+                    &filter,
+                    &key,
+                    Vec::new(),
+                    writer,
+                )
+            });
+            export::receive(
+                BufReader::with_capacity(1 << 20, reader),
+                exported.path(),
+                false,
+            )
+        })?;
+        report.insert(format!("{prefix}exported_per_s"), rate(started));
+
+        let started = Instant::now();
+        let verified = verify::verify_export(exported.path(), Some(key.public_key()))?;
+        ensure!(
+            verified.trails.iter().all(|trail| trail.faults.is_empty()),
+            "{verified:?}"
+        );
+        report.insert(format!("{prefix}verified_per_s"), rate(started));
+    }
     show::print(as_json, &report, |report| {
         report
             .iter()
             .map(|(name, value)| format!("{name}: {value}\n"))
             .collect()
     })
+}
+
+/// Lists all records that an export would have, and then all their rows, in pages like those of a CSV file.
+fn measure_listings(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    filter: &AuditExportFilter,
+) -> anyhow::Result<Map<String, serde_json::Value>> {
+    let query = AuditSearchQuery {
+        since_ms: filter.since_ms,
+        until_ms: filter.until_ms,
+        project: filter.project.clone(),
+        ..AuditSearchQuery::default()
+    };
+    let limit = MAX_AUDIT_PAGE_RECORDS as usize;
+    let mut report = Map::new();
+    for listed in ["records", "rows"] {
+        let started = Instant::now();
+        let mut found = 0;
+        let mut next = Some(AuditTrailPosition::END);
+        while let Some(before) = next {
+            if listed == "rows" {
+                let page = rows::find_page(disk, indexes, &query, before, limit)?;
+                found += page.rows.len();
+                next = page.next;
+            } else {
+                let start = AuditScanStart::Before(before);
+                let page = search::find_page(disk, indexes, &query, start, limit)?;
+                found += page.records.len();
+                next = page.next_position();
+            }
+        }
+        let ms = started.elapsed().as_millis() as u64;
+        report.insert(format!("day_{listed}"), json!({"ms": ms, "found": found}));
+    }
+    Ok(report)
 }
 
 /// Writes the trail. Returns its reader, and a turn in its middle.
@@ -242,7 +295,7 @@ fn benchmark_queries(middle_turn: TurnId) -> anyhow::Result<[(&'static str, Audi
         (
             "request",
             AuditSearchQuery {
-                request: Some(middle_turn),
+                requests: [middle_turn].into(),
                 ..all()
             },
         ),
@@ -256,7 +309,7 @@ fn benchmark_queries(middle_turn: TurnId) -> anyhow::Result<[(&'static str, Audi
         (
             "project",
             AuditSearchQuery {
-                project: Some("project-7".to_owned()),
+                project: Some(AUDIT_BENCH_PROJECT.to_owned()),
                 ..all()
             },
         ),

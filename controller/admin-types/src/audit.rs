@@ -3,6 +3,7 @@
 pub mod cef;
 pub mod differences;
 pub mod proof;
+pub mod rows;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -61,9 +62,21 @@ pub struct AuditSearchEntry {
     pub event: String,
     pub request: Option<TurnId>,
     pub project: Option<String>,
-    /// The project that an administrator's act or a word list was about. A search by project finds it too.
+    /// The project that a change was about, if the record itself does not name it. A search by project finds it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed_project: Option<String>,
+    /// What was changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<ChangeTarget>,
+    /// The administrator of an act.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub actor: Option<String>,
+    /// The deployment or hosted model that a turn was opened for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<String>,
+    /// What a turn had used at its end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tokens: Option<rows::RequestTokenCounts>,
     pub key: Option<String>,
     pub address: Option<IpAddr>,
     pub status: Option<u16>,
@@ -88,6 +101,27 @@ pub struct AuditSearchEntry {
     pub record: Box<RawValue>,
 }
 
+/// The thing that a change was about.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ChangeTarget {
+    pub kind: ChangeTargetKind,
+    pub name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ChangeTargetKind {
+    Tenant,
+    Project,
+    Key,
+    Model,
+    Deployment,
+    Route,
+    Agent,
+    Controller,
+    Hold,
+}
+
 /// What was asked and answered in a turn.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AuditedTurnTexts {
@@ -106,6 +140,13 @@ pub struct MissingAuditRecords {
     pub life: Option<String>,
     /// The first and the last number; `None` if they are unknown.
     pub range: Option<(u64, u64)>,
+}
+
+impl fmt::Display for ChangeTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.serialize(&mut *f)?;
+        write!(f, " {}", self.name)
+    }
 }
 
 impl fmt::Display for MissingAuditRecords {
@@ -148,9 +189,17 @@ impl AuditSearchEntry {
         if matches!(self.event.as_str(), "site_loss" | "site_leave") {
             return with_readable_times(&self.summary);
         }
+        let mut text = self.summary.clone();
+        // The path of a call does not always name its target.
+        if let Some(target) = &self.target
+            && self.actor.is_some()
+            && !text.split(['/', '?', ' ']).any(|part| part == target.name)
+        {
+            text += &format!(" ({target})");
+        }
         match differences::describe_differences(&self.differences).as_str() {
-            "" => self.summary.clone(),
-            changed => format!("{}: {changed}", self.summary),
+            "" => text,
+            changed => format!("{text}: {changed}"),
         }
     }
 }

@@ -60,11 +60,13 @@ class Tasks(Browser):
         expect(row(page, "research")).to_contain_text("model_not_found")
         page.get_by_label("Status").fill("")
         press(page, "Search")
-        expect(row(page, "key_created").locator("summary")).to_have_text(re.compile(r"^key key-\w+, project research$"))
+        expect(row(page, "key_created").locator("summary")).to_contain_text(f"POST /v1/keysKey {key['id']}")
 
     def test_a_change_needs_the_role_and_a_confirmation_and_is_recorded(self):
         auditor = self.open(self.change("keys create --roles audit")["key"])
-        expect(auditor.get_by_text("Allow changes")).to_have_count(0)
+        self.visit(auditor, "agents")
+        press(auditor, "Allow changes")
+        expect(auditor.locator("main button")).to_have_count(0)
 
         key = self.change("keys create --roles system")
         page = self.open(key["key"])

@@ -1,5 +1,6 @@
 """Who sees and may do what in the console, and the pages for keys, projects, word lists, usage and the audit trail."""
 
+import datetime
 import json
 import re
 import tarfile
@@ -13,7 +14,7 @@ COMMON += "projects keys usage guards providers own chat documents".split()
 PAGES = {"system": [], "security": ["words", "users"], "audit": ["audit", "users"]}
 BUTTONS = {
     "system": {
-        "models": {"Deploy a model", "Import", "Scale", "Edit"},
+        "models": {"Deploy a model", "Import", "Scale", "Edit", "Stop"},
         "agents": {"Cordon", "Drain"},
     },
     "security": {
@@ -29,7 +30,7 @@ CALLS = {
     "security": """PUT tenants/x, DELETE tenants/x, PUT projects/x, DELETE projects/x, POST keys, PUT keys/x/policy,
         PUT keys/x/note, POST keys/x/rotate, POST keys/x/retire, POST keys/x/revoke, DELETE keys/x, GET filters/x,
         PUT filters/x, DELETE filters/x, POST filter-test""",
-    "audit": "POST keys/x/approve, GET audit/records, GET audit/export",
+    "audit": "POST keys/x/approve, GET audit/records, GET audit/rows, GET audit/export",
 }
 
 
@@ -45,8 +46,7 @@ class Roles(Single):
         for role in PAGES:
             user = self.user(self.izar(f"keys create --roles {role}"))
             self.assertCountEqual(pages(user), COMMON + PAGES[role])
-            if role != "audit":
-                user.press("Allow changes", user.page.locator("header"))
+            user.press("Allow changes", user.page.locator("header"))
             for name in ("models", "agents", "projects", "keys"):
                 user.visit(name)
                 shown = set(user.front.locator("button").all_inner_texts())
@@ -74,7 +74,7 @@ class Roles(Single):
 
 class Access(Single):
     def test_a_projects_key_sees_its_own_quota_and_usage_and_no_administration(self):
-        self.izar("projects set ward --calls-per-day 40")
+        self.izar("projects set ward --calls-per-day 40 --tokens-per-month 90000")
         key = self.izar("keys create --project ward --requests-per-second 2 --calls-per-day 7")
         narrow = self.izar("keys create --project ward --operations chat")
         for one in (key, narrow, self.ready):
@@ -84,6 +84,7 @@ class Access(Single):
         self.assertEqual(pages(user), ["own", "chat", "documents"])
         expect(user.row("This key")).to_contain_text("1 / 7")
         expect(user.row("The whole project")).to_contain_text("2 / 40")
+        expect(user.row("The whole project", "Monthly budget")).to_contain_text("/ 90,000")
         expect(user.row("echo", "Models")).to_contain_text("ready")
         self.assertEqual({row["project"] for row in user.sheet("Export each day (CSV)")[:-1]}, {"ward"})
         self.assertNotIn("/admin/", str(self.urls))
@@ -98,14 +99,25 @@ class Access(Single):
         user.visit("own")
         expect(user.row("The whole project")).not_to_contain_text("/ 40")
 
+    def test_a_monthly_budget_is_set_and_lifted(self):
+        self.izar("tenants set school")
+        self.izar("projects set pupils --tenant school")
+        key = self.izar("keys create --project pupils")["key"]
+        user = self.changer("projects")
+        for name, table in (("school", "Tenants"), ("pupils", "Projects")):
+            for tokens, shown, status in (("1", "1 tokens a month", 429), ("", "unlimited", 200)):
+                user.press("Edit", user.row(name, table))
+                user.submit("Save", {"Tokens per month": tokens})
+                expect(user.row(name, table)).to_contain_text(shown)
+                self.assertEqual(self.ask(key=key).status_code, status)
+
     def test_a_key_of_the_security_role_works_once_an_auditor_approves_it(self):
         officer = self.changer("keys", self.izar("keys create --roles security"))
         officer.press("New key")
         officer.submit("Create", {"Note": "four eyes"})
         self.assertEqual(self.ask(key=officer.secret()).status_code, 403)
         key = self.izar("keys create --roles audit")
-        auditor = self.user(key)
-        auditor.visit("keys")
+        auditor = self.changer("keys", key)
         auditor.press("Approve", auditor.row("four eyes"))
         auditor.submit("Approve")
         self.assertIn("choices", self.run_snippet(officer))
@@ -243,9 +255,47 @@ class Access(Single):
         expect(user.row("administered")).to_contain_text(re.compile(exact))
         exported = [int(row["seq"]) for row in user.sheet("Export matches (CSV)")]
         self.assertEqual(exported, [record["seq"] for record in records])
+        user.press("Export the period, signed")
+        expect(user.page.locator(".notice.bad")).to_contain_text("Clear the other filters")
+        user.fill({"Event": "", "Site": ""})
+        self.assertIn(records[0]["record"], self.export_signed(user, "whole"))
+
+    def export_signed(self, user, name):
         with tarfile.open(user.download("Export the period, signed")) as archive:
-            archive.extractall(self.folder)
-        self.izar(f"audit verify {self.folder}/izar-audit --key {self.izar('audit key')['public_key']}")
+            archive.extractall(self.folder / name)
+        folder = self.folder / name / "izar-audit"
+        self.izar(f"audit verify {folder} --key {self.izar('audit key')['public_key']}")
+        return [json.loads(line) for line in (folder / "local.jsonl").read_text().splitlines()]
+
+    def test_an_auditor_gets_one_day_of_one_project(self):
+        self.izar("projects set pharmacy")
+        key = self.izar("keys create --project pharmacy")
+        body = {"model": "echo", "prompt": "hello", "max_tokens": 3, "user": "ann"}
+        for _ in range(2):
+            headers = {"Authorization": f"Bearer {key['key']}"}
+            self.http.post(f"{self.endpoints[0]}/v1/completions", json=body, headers=headers).raise_for_status()
+        until(lambda: len(self.izar("audit search --project pharmacy --status 200")["records"]) == 2)
+        self.izar(f"keys revoke {key['id']}")
+        records = self.izar("audit search --project pharmacy")["records"]
+
+        # It is about noon in this zone, so the records are all of one day.
+        ahead = datetime.timedelta(hours=12 - datetime.datetime.now(datetime.UTC).hour)
+        user = self.user(self.ready, timezone_id=f"Etc/GMT{-ahead // datetime.timedelta(hours=1):+}")
+        user.visit("audit")
+        user.fill({"Day": "2020-01-01", "Project": "pharmacy"})
+        self.assertEqual(self.export_signed(user, "before"), [])
+        user.fill({"Day": (datetime.datetime.now(datetime.UTC) + ahead).date().isoformat()})
+        self.assertEqual(self.export_signed(user, "day"), [record["record"] for record in reversed(records)])
+        sheet = [(row["kind"], row["model"], row["completion_tokens"]) for row in user.sheet("Export matches (CSV)")]
+        self.assertEqual(sheet, [("change", "", "")] + [("request", "echo", "3")] * 2 + [("change", "", "")] * 2)
+
+        user.press("Sum by end user")
+        expect(user.front.locator("tbody tr")).to_have_text([re.compile("pharmacy.*answer 6")])
+        for word, count in (("request", 2), ("change", 3), ("key_revoked", 1)):
+            user.fill({"Event": word})
+            user.press("Search")
+            expect(user.front.locator("tbody .badge")).to_have_count(count)
+        expect(user.row("key_revoked")).to_contain_text(re.compile(f"unix:.*Key {key['id']}"))
 
     def test_an_export_that_is_too_large_for_a_browser_is_refused(self):
         user = self.user(self.ready)
@@ -255,8 +305,8 @@ class Access(Single):
             const [real, line] = [fetch, new TextEncoder().encode("x".repeat(2 ** 20) + "\\n")];
             window.fetch = async (url, options) =>
                 url.includes("audit/export") ? new Response(new ReadableStream({pull: (out) => out.enqueue(line)}))
-                : !url.includes("audit/records") ? real(url, options)
-                : Response.json({records: Array(1000).fill({at_ms: 0, position: "1"}), is_full: true});
+                : !url.includes("audit/rows") ? real(url, options)
+                : Response.json({rows: Array(1000).fill({}), next: "1"});
         }""")
         for name, limit in (("Export matches (CSV)", "100,000"), ("Export the period, signed", "256 MiB")):
             user.press(name)

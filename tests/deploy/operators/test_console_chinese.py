@@ -71,7 +71,7 @@ class Chinese(Single, Translated):
         self.reader.visit("audit")
         for text in self.said("summary", self.izar("audit search --limit 1000")["records"]):
             self.assert_chinese(text)
-        whole = re.compile("127.0.0.1200.*标记 greetings.*已完成，输出 8 个 token")
+        whole = re.compile("127.0.0.1echo200.*输出 8.*标记 greetings.*已完成，输出 8 个 token")
         expect(self.reader.front.locator("tr", has_text=re.compile("turn_(opened|closed)"))).to_have_text([whole] * 2)
         self.photograph(self.reader.page, "zh-audit")
 
@@ -97,6 +97,7 @@ class Chinese(Single, Translated):
     def test_real_documents_are_explained(self):
         user = self.reader
         user.visit("documents")
+        user.press("Allow changes")
         user.press("New knowledge base")
         user.submit("Create", {"Name": "病历"})
         (self.folder / "fees.html").write_text("<s>2</s>5 yuan")

@@ -12,6 +12,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::future::join_all;
 use izar_admin_types::audit::AuditSearchPage;
+use izar_admin_types::audit::rows::AuditRowPage;
 use izar_admin_types::users::{ExportedUserTurn, UserErasureSummary, UserTurnPage};
 use izar_cluster::audit::users::EndUserNameHash;
 use izar_common::id::{ContextId, ProjectId, TurnId};
@@ -80,6 +81,15 @@ pub(super) async fn search(
 ) -> Result<Json<AuditSearchPage>, Error> {
     let user = parse_user_name(&read_json(body).await?.user)?;
     audit::search_page(&control, parse_query(query)?, Some(user)).await
+}
+
+pub(super) async fn search_rows(
+    State(control): ControlApiState,
+    query: QueryParams<AuditRecordsQuery>,
+    body: UnreadJsonBody<SearchUser>,
+) -> Result<Json<AuditRowPage>, Error> {
+    let user = parse_user_name(&read_json(body).await?.user)?;
+    audit::row_page(&control, parse_query(query)?, Some(user)).await
 }
 
 /// Returns a page of an end user's turns. The read is committed to the audit trail first, so nobody reads a page

@@ -3,25 +3,32 @@
 //! For each trail, a folder has `NAME.jsonl` with a record on each line, and `NAME.leaves` with the 32-byte
 //! hash of each line. The manifest signs the latter, so that a change is located to the record. The
 //! controller sends everything as one stream of lines, in which `#` begins those that are not records.
+//!
+//! With a filter, `NAME.jsonl` has only the records that match. `NAME.leaves` still has the hashes of all records of
+//! the segments that cover the period, and `NAME.checkpoints` has the signatures of those hashes.
+//!
 //! Everything here blocks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufWriter, Write};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
 use izar_admin_types::audit::{MissingAuditRecords, cef};
 use izar_common::blob::Sha256Hasher;
 use izar_common::clock::wall_ms;
 use izar_common::id::{Hash, SiteId};
 use izar_common::seal::audit::{AuditKey, AuditSignature};
-use izar_consensus::store::{AuditSegment, SealedAuditSegment, StoreReader};
+use izar_consensus::store::StoreReader;
 use izar_state::audit::{
-    self, AuditFrameBuffer, AuditRecordFrame, AuditRecordLeadingFields, AuditTrailPosition,
-    AuditTrailProgress,
+    self, AuditCheckpoint, AuditEvent, AuditFrameBuffer, AuditRecord, AuditRecordFrame,
+    AuditRecordLeadingFields, AuditTrailPosition, AuditTrailProgress,
 };
 use izar_state::base::merkle;
 use izar_state::sites::SiteLife;
@@ -29,13 +36,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::index::AuditIndexStore;
+use super::matcher::AuditRecordMatcher;
 use super::missing::MissingRecordFinder;
 use super::search::{self, AuditScanStart, AuditSearchQuery};
 
 pub const AUDIT_EXPORT_MANIFEST_FILE: &str = "manifest.json";
 const AUDIT_EXPORT_IO_BUFFER_BYTES: usize = 1 << 20;
-/// How far the times of a life's records are out of order, because the clocks of its controllers differ.
-const RECORD_TIME_DISORDER_MS: u64 = 60_000;
+/// The most hashes of other records on one line of the stream.
+const MAX_HASHES_PER_LINE: usize = 1024;
 
 /// What an export contains. Later versions may add optional fields.
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,6 +58,19 @@ pub struct AuditExportManifest {
     /// What the site is known to lack. These records may belong to any period.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<MissingAuditRecords>,
+    #[serde(default, skip_serializing_if = "AuditExportFilter::is_empty")]
+    pub filter: AuditExportFilter,
+}
+
+/// What the records of an export must match. It finds the same as a search with these fields.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AuditExportFilter {
+    /// In Unix milliseconds; `until_ms` is excluded.
+    pub since_ms: Option<u64>,
+    pub until_ms: Option<u64>,
+    pub tenant: Option<String>,
+    pub project: Option<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -66,6 +87,27 @@ pub struct AuditExportManifestEntry {
     /// The ranges that were not copied because they had expired, or are also part of another life's trail.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<(u64, u64)>,
+    /// Set if the export has a filter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selection: Option<SelectedAuditRecords>,
+}
+
+/// The records of a trail that match the filter.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct SelectedAuditRecords {
+    pub records: u64,
+    /// The SHA-256 of their hashes.
+    pub leaves: Hash,
+    /// The SHA-256 of `NAME.checkpoints`.
+    pub checkpoints: Hash,
+}
+
+/// A line of `NAME.checkpoints`: a checkpoint's record without its time.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ExportedCheckpoint {
+    pub site: SiteId,
+    pub seq: u64,
+    pub checkpoint: AuditCheckpoint,
 }
 
 /// Where the trail begins on the controller, whatever period was exported.
@@ -93,6 +135,12 @@ pub struct SignedAuditExportManifest {
 enum AuditExportControlLine {
     /// The following records belong to this trail.
     Trail(String),
+    /// The same in an export with a filter, which also has the next two.
+    FilteredTrail(String),
+    /// The hashes of consecutive records that do not match, in Base64.
+    Hashes(String),
+    /// A line of `NAME.checkpoints`.
+    Checkpoint(String),
     End(SignedAuditExportManifest),
     Failed(String),
 }
@@ -103,8 +151,9 @@ struct AuditExportWriter<'a, W> {
     current_trail: String,
     site: &'a SiteId,
     trails: BTreeMap<String, TrailExportProgress>,
-    /// How many of this site's checkpoints it has sent.
-    checkpoints_sent: usize,
+    is_filtered: bool,
+    /// The hashes of the current trail that wait for their line.
+    hashes: Vec<u8>,
     missing: MissingRecordFinder,
 }
 
@@ -113,6 +162,13 @@ struct TrailExportProgress {
     life: Option<SiteLife>,
     runs: Vec<(u64, u64)>,
     leaves: Sha256Hasher,
+    /// The count, the hashes and the last number of the records that were sent whole.
+    selected: u64,
+    selected_leaves: Sha256Hasher,
+    last_selected: u64,
+    checkpoints: Sha256Hasher,
+    /// The records after this one wait for their checkpoint.
+    checkpointed: u64,
 }
 
 /// The files of a trail.
@@ -120,6 +176,52 @@ struct AuditExportFileWriters {
     lines: BufWriter<File>,
     leaves: BufWriter<File>,
     cef: Option<BufWriter<File>>,
+    checkpoints: Option<BufWriter<File>>,
+}
+
+impl AuditExportFilter {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn period_query(&self) -> AuditSearchQuery {
+        AuditSearchQuery {
+            since_ms: self.since_ms,
+            until_ms: self.until_ms,
+            ..AuditSearchQuery::default()
+        }
+    }
+}
+
+impl AuditExportManifestEntry {
+    /// The lines of `NAME.jsonl`.
+    pub fn record_count(&self) -> u64 {
+        match self.selection {
+            Some(selection) => selection.records,
+            None => self.leaf_count(),
+        }
+    }
+
+    pub(super) fn leaf_count(&self) -> u64 {
+        self.runs.iter().map(|(first, last)| last + 1 - first).sum()
+    }
+}
+
+impl ExportedCheckpoint {
+    /// `None` for any other record.
+    pub(super) fn from_record(json: &[u8]) -> Option<Self> {
+        let AuditRecord {
+            site, seq, what, ..
+        } = serde_json::from_slice(json).ok()?;
+        match what {
+            AuditEvent::Checkpoint(checkpoint) => Some(Self {
+                site,
+                seq,
+                checkpoint,
+            }),
+            _ => None,
+        }
+    }
 }
 
 impl SignedAuditExportManifest {
@@ -157,12 +259,12 @@ impl SignedAuditExportManifest {
     }
 }
 
-/// Sends the whole segments that cover a period in Unix milliseconds, and the checkpoints that sign them.
+/// Sends the records that match `filter`, and what is needed to verify them.
 pub fn send(
     disk: &StoreReader,
     indexes: &AuditIndexStore,
     site: &SiteId,
-    period: (u64, u64),
+    filter: &AuditExportFilter,
     key: &AuditKey,
     other_signers: Vec<AuditCheckpointSignerKey>,
     out: impl Write,
@@ -172,10 +274,11 @@ pub fn send(
         current_trail: String::new(),
         site,
         trails: BTreeMap::new(),
-        checkpoints_sent: 0,
+        is_filtered: !filter.is_empty(),
+        hashes: Vec::new(),
         missing: MissingRecordFinder::default(),
     };
-    let control_line = match writer.write_period(disk, indexes, period) {
+    let control_line = match writer.write_trails(disk, indexes, filter) {
         Err(error) => AuditExportControlLine::Failed(format!("{error:#}")),
         Ok((trails, missing)) => {
             let manifest = AuditExportManifest {
@@ -184,6 +287,7 @@ pub fn send(
                 trails,
                 other_signers,
                 missing,
+                filter: filter.clone(),
             };
             AuditExportControlLine::End(SignedAuditExportManifest::new(json!(manifest), key))
         }
@@ -208,22 +312,30 @@ pub fn receive(
             line.pop() == Some(b'\n'),
             "the controller stopped before the end of the export"
         );
+        let files: Option<&mut AuditExportFileWriters> = trails.get_mut(&current_trail);
+        let no_trail = "a record has no trail";
         let Some(control_line) = line.strip_prefix(b"#") else {
-            let files: &mut AuditExportFileWriters = trails
-                .get_mut(&current_trail)
-                .context("a record has no trail")?;
-            files.append_record(&line)?;
+            files.context(no_trail)?.append_record(&line)?;
             continue;
         };
-        match serde_json::from_slice(control_line)? {
-            AuditExportControlLine::Trail(name) => {
+        let control_line = serde_json::from_slice(control_line)?;
+        let is_filtered = matches!(control_line, AuditExportControlLine::FilteredTrail(_));
+        match control_line {
+            AuditExportControlLine::Trail(name) | AuditExportControlLine::FilteredTrail(name) => {
                 if !trails.contains_key(&name) {
-                    trails.insert(
-                        name.clone(),
-                        AuditExportFileWriters::create(folder, &name, has_cef)?,
-                    );
+                    let files =
+                        AuditExportFileWriters::create(folder, &name, has_cef, is_filtered)?;
+                    trails.insert(name.clone(), files);
                 }
                 current_trail = name;
+            }
+            AuditExportControlLine::Hashes(hashes) => {
+                let leaves = &mut files.context(no_trail)?.leaves;
+                leaves.write_all(&BASE64_STANDARD.decode(hashes)?)?;
+            }
+            AuditExportControlLine::Checkpoint(line) => {
+                let file = files.and_then(|files| files.checkpoints.as_mut());
+                file.context(no_trail)?.write_all(line.as_bytes())?;
             }
             AuditExportControlLine::Failed(reason) => {
                 bail!("{reason}; export from another controller")
@@ -243,12 +355,12 @@ pub fn receive(
 }
 
 impl<W: Write> AuditExportWriter<'_, W> {
-    /// Sends the segments of a period, and describes what it has sent and what it lacks.
-    fn write_period(
+    /// Sends the trails, and describes what it has sent and what it lacks.
+    fn write_trails(
         &mut self,
         disk: &StoreReader,
         indexes: &AuditIndexStore,
-        (since_ms, until_ms): (u64, u64),
+        filter: &AuditExportFilter,
     ) -> anyhow::Result<(
         BTreeMap<String, AuditExportManifestEntry>,
         Vec<MissingAuditRecords>,
@@ -263,118 +375,77 @@ impl<W: Write> AuditExportWriter<'_, W> {
             expired: start.expired,
             unrecorded: start.unrecorded,
         });
-        let AuditTrailProgress {
-            signed, mut copies, ..
-        } = trail.audit_progress()?;
-        let mut signed = signed.size;
-        let mut checkpoints_needed = None;
-        for (at, segment) in trail.segments.iter().enumerate() {
-            if matches!(segment, AuditSegment::Sealed { sealed, .. } if sealed.last_ms < since_ms) {
+        let progress = trail.audit_progress()?;
+        let query = AuditSearchQuery {
+            tenant: filter.tenant.clone(),
+            project: filter.project.clone(),
+            config: Some(Arc::new(state.config_snapshot())),
+            ..filter.period_query()
+        };
+        let mut matcher = AuditRecordMatcher::new(disk, indexes, &query);
+        let is_filtered = self.is_filtered;
+        if is_filtered {
+            // Even if nothing matches, the export says which records have expired.
+            self.switch_trail(self.site.to_string(), None)?;
+        }
+
+        let period = segments_of_period(disk, indexes, filter)?;
+        for segment in &trail.segments {
+            let number = segment.number();
+            let is_signed = |trail: &TrailExportProgress| {
+                trail.last_signed(&progress, is_filtered) <= Some(trail.checkpointed)
+            };
+            if number < period.start {
                 continue;
             }
-            if checkpoints_needed
-                .is_some_and(|checkpoints_needed| self.checkpoints_sent >= checkpoints_needed)
-            {
-                // The checkpoints of copies may come any time later.
-                copies.values_mut().for_each(|signed| *signed = 0);
-                if !copies.is_empty() {
-                    self.write_late_copies(disk, indexes, &trail.segments[at..], until_ms)?;
-                }
+            if number >= period.end && self.trails.values().all(is_signed) {
                 break;
             }
             let sent = segment.read().and_then(|bytes| {
-                audit::for_each_record(&bytes, |life, frame| self.write_record(life, &frame))
+                audit::for_each_record(&bytes, |life, frame| {
+                    let is_selected = !is_filtered || matcher.select(&frame)?.is_some();
+                    self.write_record(life, &frame, is_selected)
+                })
             });
-            sent.with_context(|| format!("audit segment {}", segment.number()))?;
-            if let (AuditSegment::Sealed { sealed, .. }, None) = (segment, checkpoints_needed)
-                && sealed.last_ms > until_ms
-                && !is_misdated(sealed, &trail.segments)
-            {
-                // The next checkpoint may have been made before this segment ended, but not the one after it.
-                signed = signed.min(sealed.last);
-                checkpoints_needed = Some(self.checkpoints_sent + 2);
-            }
+            sent.with_context(|| format!("audit segment {number}"))?;
         }
+        self.flush_hashes()?;
 
-        let describe =
-            |(name, TrailExportProgress { life, runs, leaves }): (String, TrailExportProgress)| {
-                let signed = life.map_or(Some(signed), |life| copies.get(&life).copied());
-                let signed = signed.with_context(|| {
-                    format!("the segments were changed: no trail {name} was ever received")
-                })?;
-                Ok((
-                    name,
-                    AuditExportManifestEntry {
-                        runs,
-                        signed,
-                        leaves: leaves.finish(),
-                        beginning: beginning.filter(|_| life.is_none()),
-                        omitted: life
-                            .map_or(Vec::new(), |life| state.omitted_records(life).to_vec()),
-                    },
-                ))
+        let describe = |(name, trail): (String, TrailExportProgress)| {
+            let signed = trail.last_signed(&progress, is_filtered).with_context(|| {
+                format!("the segments were changed: no trail {name} was ever received")
+            })?;
+            let selection = SelectedAuditRecords {
+                records: trail.selected,
+                leaves: trail.selected_leaves.finish(),
+                checkpoints: trail.checkpoints.finish(),
             };
+            let omitted = trail.life.map(|life| state.omitted_records(life).to_vec());
+            let entry = AuditExportManifestEntry {
+                runs: trail.runs,
+                signed,
+                leaves: trail.leaves.finish(),
+                beginning: beginning.filter(|_| trail.life.is_none()),
+                omitted: omitted.unwrap_or_default(),
+                selection: is_filtered.then_some(selection),
+            };
+            Ok((name, entry))
+        };
         let trails = std::mem::take(&mut self.trails).into_iter().map(describe);
         let missing = std::mem::take(&mut self.missing).finish(&state);
         Ok((trails.collect::<anyhow::Result<_>>()?, missing))
     }
 
-    /// Sends the records of the period that were copied after it, as those that a rebuilt site gets back are.
-    fn write_late_copies(
-        &mut self,
-        disk: &StoreReader,
-        indexes: &AuditIndexStore,
-        later_segments: &[AuditSegment],
-        until_ms: u64,
-    ) -> anyhow::Result<()> {
-        let query = AuditSearchQuery {
-            until_ms: Some(until_ms),
-            ..AuditSearchQuery::default()
-        };
-        let mut last_segment = 0;
-        search::scan(
-            disk,
-            indexes,
-            &query,
-            AuditScanStart::FROM_NEWEST,
-            |position, _| {
-                last_segment = position.segment;
-                Ok(ControlFlow::Break(()))
-            },
-        )?;
-
-        let end_ms = until_ms.saturating_add(RECORD_TIME_DISORDER_MS);
-        let mut past_period = BTreeSet::new();
-        for segment in later_segments
-            .iter()
-            .take_while(|segment| segment.number() <= last_segment)
-        {
-            let mut write = |life: Option<SiteLife>, frame: AuditRecordFrame<'_>| {
-                let fields = AuditRecordLeadingFields::parse(frame.payload());
-                if fields.is_some_and(|fields| fields.ms >= end_ms) {
-                    past_period.insert(life);
-                }
-                if life.is_none() || past_period.contains(&life) {
-                    return Ok(());
-                }
-                self.write_record(life, &frame)
-            };
-            let sent = segment
-                .read()
-                .and_then(|bytes| audit::for_each_record(&bytes, &mut write));
-            sent.with_context(|| format!("audit segment {}", segment.number()))?;
-        }
-        Ok(())
-    }
-
-    /// `life` is set for a copied record.
+    /// Sends a record if it is selected, and else its hash. `life` is set for a copied record.
     fn write_record(
         &mut self,
         life: Option<SiteLife>,
         frame: &AuditRecordFrame<'_>,
+        is_selected: bool,
     ) -> anyhow::Result<()> {
-        let prefix = AuditRecordLeadingFields::parse(frame.payload())
-            .ok_or(audit::Error::Damaged(frame.offset))?;
+        let json = frame.payload();
+        let prefix =
+            AuditRecordLeadingFields::parse(json).ok_or(audit::Error::Damaged(frame.offset))?;
         ensure!(
             life.is_some() || prefix.site == self.site.as_str(),
             "record {} was changed: it names site {}",
@@ -382,27 +453,62 @@ impl<W: Write> AuditExportWriter<'_, W> {
             prefix.site
         );
         self.missing.add(life, &prefix, frame)?;
-        self.checkpoints_sent += usize::from(life.is_none() && prefix.event == "checkpoint");
         let name = life.map_or(prefix.site.into(), |life| format!("{}.{life}", prefix.site));
-        if name != self.current_trail {
-            self.current_trail.clone_from(&name);
-            self.write_control_line(&AuditExportControlLine::Trail(name.clone()))?;
+        let has_checkpoint = self.is_filtered && prefix.event == "checkpoint";
+        let leaf = merkle::leaf_hash(json);
+        let trail = self.switch_trail(name, life)?;
+        trail.add(prefix.seq, leaf, is_selected);
+        if has_checkpoint {
+            let exported =
+                ExportedCheckpoint::from_record(json).ok_or(audit::Error::Damaged(frame.offset))?;
+            let line = format!("{}\n", json!(exported));
+            trail.checkpoints.update(line.as_bytes());
+            trail.checkpointed = trail.checkpointed.max(exported.checkpoint.last);
+            self.write_control_line(&AuditExportControlLine::Checkpoint(line))?;
         }
-        let TrailExportProgress { runs, leaves, .. } =
-            self.trails
-                .entry(name)
-                .or_insert_with(|| TrailExportProgress {
-                    life,
-                    ..TrailExportProgress::default()
-                });
-        match runs.last_mut() {
-            Some((_, last)) if *last + 1 == prefix.seq => *last += 1,
-            _ => runs.push((prefix.seq, prefix.seq)),
+
+        if is_selected {
+            self.flush_hashes()?;
+            self.out.write_all(json)?;
+            self.out.write_all(b"\n")?;
+        } else {
+            self.hashes.extend(leaf.0);
+            if self.hashes.len() >= MAX_HASHES_PER_LINE * size_of::<Hash>() {
+                self.flush_hashes()?;
+            }
         }
-        leaves.update(&merkle::leaf_hash(frame.payload()).0);
-        self.out.write_all(frame.payload())?;
-        self.out.write_all(b"\n")?;
         Ok(())
+    }
+
+    /// Makes the following lines belong to a trail.
+    fn switch_trail(
+        &mut self,
+        name: String,
+        life: Option<SiteLife>,
+    ) -> std::io::Result<&mut TrailExportProgress> {
+        if name != self.current_trail {
+            self.flush_hashes()?;
+            self.current_trail.clone_from(&name);
+            self.write_control_line(&if self.is_filtered {
+                AuditExportControlLine::FilteredTrail(name.clone())
+            } else {
+                AuditExportControlLine::Trail(name.clone())
+            })?;
+        }
+        let begin = || TrailExportProgress {
+            life,
+            ..TrailExportProgress::default()
+        };
+        Ok(self.trails.entry(name).or_insert_with(begin))
+    }
+
+    fn flush_hashes(&mut self) -> std::io::Result<()> {
+        if self.hashes.is_empty() {
+            return Ok(());
+        }
+        let line = AuditExportControlLine::Hashes(BASE64_STANDARD.encode(&self.hashes));
+        self.hashes.clear();
+        self.write_control_line(&line)
     }
 
     fn write_control_line(&mut self, control_line: &AuditExportControlLine) -> std::io::Result<()> {
@@ -410,19 +516,66 @@ impl<W: Write> AuditExportWriter<'_, W> {
     }
 }
 
-/// Whether a segment ends with the time of a clock that was ahead. Earlier times then follow it.
-fn is_misdated(sealed: &SealedAuditSegment, segments: &[AuditSegment]) -> bool {
-    let goes_back = |other: &AuditSegment| match other {
-        AuditSegment::Sealed { sealed: other, .. } => {
-            other.number > sealed.number && other.last_ms < sealed.last_ms
+impl TrailExportProgress {
+    fn add(&mut self, seq: u64, leaf: Hash, is_selected: bool) {
+        match self.runs.last_mut() {
+            Some((_, last)) if *last + 1 == seq => *last += 1,
+            _ => {
+                self.runs.push((seq, seq));
+                self.checkpointed = seq.saturating_sub(1);
+            }
         }
-        AuditSegment::Open { .. } => wall_ms() < sealed.last_ms,
+        self.leaves.update(&leaf.0);
+        if is_selected {
+            self.selected += 1;
+            self.selected_leaves.update(&leaf.0);
+            self.last_selected = seq;
+        }
+    }
+
+    /// The last record that the export's checkpoints must sign. `None` if the state knows no such trail.
+    fn last_signed(&self, progress: &AuditTrailProgress, is_filtered: bool) -> Option<u64> {
+        let signed = match self.life {
+            Some(life) => *progress.copies.get(&life)?,
+            None => progress.signed.size,
+        };
+        Some(if is_filtered {
+            signed.min(self.last_selected)
+        } else {
+            signed
+        })
+    }
+}
+
+/// The numbers of the segments from the first to the last that has a record of the period.
+///
+/// A segment's own times do not tell: copies can arrive much later, and clocks can jump.
+fn segments_of_period(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    filter: &AuditExportFilter,
+) -> anyhow::Result<Range<u64>> {
+    if filter.since_ms.is_none() && filter.until_ms.is_none() {
+        return Ok(0..u64::MAX);
+    }
+    let query = filter.period_query();
+    let find = |start| {
+        let mut found = None;
+        search::scan(disk, indexes, &query, start, |position, _| {
+            found = Some(position.segment);
+            Ok(ControlFlow::Break(()))
+        })?;
+        anyhow::Ok(found)
     };
-    segments.iter().any(goes_back)
+    let Some(last) = find(AuditScanStart::FROM_NEWEST)? else {
+        return Ok(0..0);
+    };
+    let first = find(AuditScanStart::After(AuditTrailPosition::default()))?;
+    Ok(first.unwrap_or(last)..last + 1)
 }
 
 impl AuditExportFileWriters {
-    fn create(folder: &Path, name: &str, has_cef: bool) -> anyhow::Result<Self> {
+    fn create(folder: &Path, name: &str, has_cef: bool, is_filtered: bool) -> anyhow::Result<Self> {
         ensure!(!name.contains('/'), "`{name}` is not the name of a trail");
         let create = |extension| {
             let path = folder.join(format!("{name}.{extension}"));
@@ -434,6 +587,7 @@ impl AuditExportFileWriters {
             lines: create("jsonl")?,
             leaves: create("leaves")?,
             cef: has_cef.then(|| create("cef")).transpose()?,
+            checkpoints: is_filtered.then(|| create("checkpoints")).transpose()?,
         })
     }
 
@@ -453,7 +607,8 @@ impl AuditExportFileWriters {
     }
 
     fn finish(self) -> anyhow::Result<()> {
-        for file in [self.lines, self.leaves].into_iter().chain(self.cef) {
+        let optional = self.cef.into_iter().chain(self.checkpoints);
+        for file in [self.lines, self.leaves].into_iter().chain(optional) {
             file.into_inner()?.sync_all()?;
         }
         Ok(())

@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use izar_admin_types::audit::rows::AuditRowKind;
 use izar_common::id::TurnId;
 use izar_common::wire::{self, WireMessage};
 use izar_consensus::store::{AuditSegment, SealedAuditSegment, StoreReader};
@@ -18,7 +19,7 @@ use izar_state::audit;
 use serde::{Deserialize, Serialize};
 
 use super::search::AuditSearchQuery;
-use super::search_fields::AuditSearchFields;
+use super::search_fields::{AuditSearchFields, KEY_CHANGE_EVENTS, OTHER_CHANGE_EVENTS};
 
 const MAX_AUDIT_SEGMENT_BLOCKS: usize = u128::BITS as usize;
 /// How many indexes one call of `build_missing` builds, so that it never delays a shutdown for long.
@@ -155,21 +156,35 @@ impl AuditSegmentIndex {
     }
 
     fn candidate_ranges(&self, query: &AuditSearchQuery) -> Vec<Range<usize>> {
-        let mut wanted = [&query.site, &query.event, &query.project, &query.key]
-            .map(|name| name.as_deref().map(checksum));
+        let [site, mut event, project, key] =
+            [&query.site, &query.event, &query.project, &query.key]
+                .map(|name| name.as_deref().map(checksum));
         let act = checksum("administered");
-        let empty_name = checksum("");
         if query.actor.is_some() {
-            wanted[1] = Some(act);
+            event = Some(act);
         }
-        let word_list = checksum("filter_set");
+        let no_name = checksum("");
+        let key_changes = KEY_CHANGE_EVENTS.map(checksum);
+        let other_changes = OTHER_CHANGE_EVENTS.map(checksum);
         let is_wanted = |(names, status): &AuditIndexFieldChecksums| {
-            // Indexes that older versions made lack the projects and keys of these events.
-            let may_lack = names[1] == act || names[1] == word_list;
-            let mut pairs = wanted.iter().zip(*names);
-            pairs.all(|(wanted, name)| {
-                wanted.is_none_or(|wanted| wanted == name) || (may_lack && name == empty_name)
-            }) && query.matches_status(*status)
+            let is = |wanted: Option<u32>, at: usize| wanted.is_none_or(|name| name == names[at]);
+            let is_act = names[1] == act;
+            let is_change =
+                || is_act || key_changes.contains(&names[1]) || other_changes.contains(&names[1]);
+            let may_have_kind = |kind| match kind {
+                AuditRowKind::Change => is_change(),
+                AuditRowKind::Refused | AuditRowKind::Failed => {
+                    is_act || AuditRowKind::of_status(*status) == kind
+                }
+                AuditRowKind::Request | AuditRowKind::Read | AuditRowKind::Event => true,
+            };
+            // A change may belong to a project that it does not name. An act is listed by its caller's key.
+            is(site, 0)
+                && is(event, 1)
+                && (is(project, 2) || (names[2] == no_name && is_change()))
+                && (is(key, 3) || is_act)
+                && query.matches_status(*status)
+                && query.kind.is_none_or(may_have_kind)
         };
         let matching = self.kinds.iter().filter(|(key, _)| is_wanted(key));
         let bits = matching.fold(0, |all, (_, bits)| all | bits);
@@ -179,9 +194,7 @@ impl AuditSegmentIndex {
             bits >> at & 1 == 1
                 && query.overlaps_arrivals(TurnId(least), TurnId(greatest))
                 && query.overlaps_period(block.ms.0, block.ms.1)
-                && query
-                    .request
-                    .is_none_or(|id| (least..=greatest).contains(&id.0))
+                && query.may_want_requests(TurnId(least), TurnId(greatest))
         };
         let blocks = self.stretches.iter().enumerate().filter(may_match);
         blocks.map(|(_, block)| block.bytes.clone()).collect()

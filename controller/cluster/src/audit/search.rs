@@ -1,14 +1,17 @@
-//! Finds records of both sites by time, key, administrator, end user, project, route, provider, guard, status,
-//! event or request id. Blocks on the disk.
+//! Finds records of both sites. The `matcher` module decides which match. Blocks on the disk.
 
+use std::collections::BTreeSet;
 use std::io::Read;
-use std::ops::{ControlFlow, Range};
+use std::ops::{ControlFlow, Range, RangeInclusive};
 use std::str::FromStr;
+use std::sync::Arc;
 
 use anyhow::Context;
+use izar_admin_types::audit::rows::{AuditRowKind, RequestTokenCounts};
 use izar_admin_types::audit::{AuditSearchEntry, AuditSearchPage, differences};
 use izar_common::id::TurnId;
 use izar_consensus::store::{AuditSegment, StoreReader};
+use izar_state::ReplicatedConfig;
 use izar_state::audit::{self, AuditEvent, AuditRecord, AuditRecordFrame, AuditTrailPosition};
 use izar_state::erasures::{ErasureTarget, WipeScope};
 use izar_state::filter::CategoryHitCount;
@@ -17,11 +20,12 @@ use izar_state::turns::facts::RequestRoutingFacts;
 use serde_json::Value;
 
 use super::index::AuditIndexStore;
-use super::search_fields::AuditSearchFields;
+use super::matcher::AuditRecordMatcher;
+use super::search_fields::{AuditSearchFields, KEY_CHANGE_EVENTS};
 use super::users::EndUserAuditRecordMatcher;
 
 /// A page ends after this many bytes of records, however few they are.
-const MAX_AUDIT_SEARCH_PAGE_BYTES: usize = 8 << 20;
+pub(super) const MAX_AUDIT_SEARCH_PAGE_BYTES: usize = 8 << 20;
 
 /// What a record must match. Fields that are not set match everything.
 #[derive(Debug, Clone, Default)]
@@ -31,19 +35,30 @@ pub struct AuditSearchQuery {
     pub until_ms: Option<u64>,
     pub site: Option<String>,
     pub event: Option<String>,
+    pub kind: Option<AuditRowKind>,
+    pub tenant: Option<String>,
     pub project: Option<String>,
+    /// The calls with this key, and the changes to it.
     pub key: Option<String>,
+    /// The turns that were opened for this deployment or hosted model, and the changes to a deployment, model or route
+    /// with this name.
+    pub deployment: Option<String>,
     /// Only the acts of this administrator: `unix:alice (1000)`, `unix:alice` or `alice`.
     pub actor: Option<String>,
     pub status: Option<HttpStatusRange>,
-    pub request: Option<TurnId>,
+    /// Unless it is empty, only the records of these requests.
+    pub requests: BTreeSet<TurnId>,
     /// Only the records of requests that arrived in this time.
     pub arrived_ms: Option<Range<u64>>,
+    /// Only the segments with these numbers are read.
+    pub segments: Option<RangeInclusive<u64>>,
     /// These four match `turn_opened` and `called` records. With `event`, the first also finds a user's erasures.
     pub user: Option<EndUserAuditRecordMatcher>,
     pub route: Option<String>,
     pub provider: Option<String>,
     pub guard: Option<String>,
+    /// Says whose a key or project is. Without it, a record has only the project and tenant that it names.
+    pub config: Option<Arc<ReplicatedConfig>>,
 }
 
 /// An HTTP status such as `429`, or a class such as `4xx`.
@@ -69,8 +84,8 @@ pub fn find_page(
 ) -> anyhow::Result<AuditSearchPage> {
     let mut page = AuditSearchPage::default();
     let mut bytes = 0;
-    page.end = scan(disk, indexes, query, start, |position, frame| {
-        page.records.push(to_search_entry(position, frame)?);
+    page.end = scan_matches(disk, indexes, query, start, |position, frame, fields| {
+        page.records.push(describe(position, frame, fields)?);
         bytes += frame.bytes.len();
         page.is_full = page.records.len() >= limit || bytes >= MAX_AUDIT_SEARCH_PAGE_BYTES;
         Ok(if page.is_full {
@@ -80,6 +95,29 @@ pub fn find_page(
         })
     })?;
     Ok(page)
+}
+
+/// Whether any record shows that a project has existed. An act does not: it may have been refused for a typing error.
+pub fn has_records_of_project(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    project: &str,
+) -> anyhow::Result<bool> {
+    let query = AuditSearchQuery {
+        project: Some(project.to_owned()),
+        ..AuditSearchQuery::default()
+    };
+    let mut is_found = false;
+    let start = AuditScanStart::FROM_NEWEST;
+    scan_matches(disk, indexes, &query, start, |_, _, fields| {
+        is_found = fields.actor.is_none();
+        Ok(if is_found {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        })
+    })?;
+    Ok(is_found)
 }
 
 /// Returns up to `limit` records of the site's own trail, oldest first. `after` must not lie within an envelope.
@@ -138,6 +176,24 @@ pub(super) fn scan(
     start: AuditScanStart,
     mut visit: impl FnMut(AuditTrailPosition, &AuditRecordFrame<'_>) -> anyhow::Result<ControlFlow<()>>,
 ) -> anyhow::Result<AuditTrailPosition> {
+    scan_matches(disk, indexes, query, start, |position, frame, _| {
+        visit(position, frame)
+    })
+}
+
+/// Like [`scan`], with the fields of each record.
+fn scan_matches(
+    disk: &StoreReader,
+    indexes: &AuditIndexStore,
+    query: &AuditSearchQuery,
+    start: AuditScanStart,
+    mut visit: impl FnMut(
+        AuditTrailPosition,
+        &AuditRecordFrame<'_>,
+        AuditSearchFields<'_>,
+    ) -> anyhow::Result<ControlFlow<()>>,
+) -> anyhow::Result<AuditTrailPosition> {
+    let mut matcher = AuditRecordMatcher::new(disk, indexes, query);
     scan_candidates(disk, indexes, query, start, |position, frame| {
         let damaged = || {
             format!(
@@ -145,10 +201,9 @@ pub(super) fn scan(
                 position.segment, position.offset
             )
         };
-        if query.matches_frame(frame).with_context(damaged)? {
-            visit(position, frame)
-        } else {
-            Ok(ControlFlow::Continue(()))
+        match matcher.select(frame).with_context(damaged)? {
+            Some(fields) => visit(position, frame, fields),
+            None => Ok(ControlFlow::Continue(())),
         }
     })
 }
@@ -165,7 +220,8 @@ pub(super) fn scan_candidates(
     for segment in start.in_scan_order(trail.segments.iter().collect()) {
         let number = segment.number();
         let at = |offset: usize| AuditTrailPosition::new(number, offset);
-        if !start.covers(at(0), at(usize::MAX)) {
+        let is_excluded = (query.segments.as_ref()).is_some_and(|only| !only.contains(&number));
+        if is_excluded || !start.covers(at(0), at(usize::MAX)) {
             continue;
         }
         if let (AuditSegment::Sealed { sealed, .. }, Some(arrived)) = (segment, &query.arrived_ms)
@@ -215,65 +271,15 @@ impl AuditScanStart {
 }
 
 impl AuditSearchQuery {
-    fn matches_frame(&self, frame: &AuditRecordFrame<'_>) -> Result<bool, audit::Error> {
-        let fields = AuditSearchFields::parse(frame)?;
-        if !self.matches_fields(&fields) {
-            return Ok(false);
-        }
+    /// Whether it asks for an end user, a route, a provider or a guard.
+    pub fn has_routing_filter(&self) -> bool {
         let names = [&self.route, &self.provider, &self.guard];
-        if self.user.is_none() && names.iter().all(|name| name.is_none()) {
-            return Ok(true);
-        }
-        let is_candidate = self.event.is_some() || matches!(fields.event, "turn_opened" | "called");
-        Ok(is_candidate
-            && self.matches_facts(
-                &frame.record()?.what,
-                fields.project.as_deref().unwrap_or_default(),
-            ))
+        self.user.is_some() || names.iter().any(|name| name.is_some())
     }
 
-    fn matches_fields(&self, fields: &AuditSearchFields<'_>) -> bool {
-        let is =
-            |expected: &Option<String>, name| expected.is_none() || expected.as_deref() == name;
-        is(&self.site, Some(fields.site))
-            && is(&self.event, Some(fields.event))
-            && is(&self.project, fields.project.as_deref())
-            && is(&self.key, fields.key)
-            && self.matches_actor(fields.actor.as_deref())
-            && self.matches_status(fields.status)
-            && self.overlaps_period(fields.ms, fields.ms)
-            && (self.request.is_none() || self.request == fields.request)
-            && fields.request.map_or(self.arrived_ms.is_none(), |id| {
-                self.overlaps_arrivals(id, id)
-            })
-    }
-
-    fn matches_facts(&self, event: &AuditEvent, project: &str) -> bool {
-        let facts = routing_facts(event);
-        let is = |expected: &Option<String>, name: &Option<String>| {
-            expected.is_none() || expected == name
-        };
-        let is_user = |matcher: &EndUserAuditRecordMatcher| {
-            let tenant = match event {
-                AuditEvent::TurnOpened { opening } => Some(&opening.tenant),
-                _ => matcher.tenant_of(project),
-            };
-            let named = tenant.zip(facts.user);
-            named.is_some_and(|(tenant, user)| matcher.digests(tenant, project).contains(&user))
-        };
-        is(&self.route, &facts.route)
-            && is(&self.provider, &facts.provider)
-            && is(&self.guard, &facts.guard)
-            && self.user.as_ref().is_none_or(is_user)
-    }
-
-    fn matches_actor(&self, actor: Option<&str>) -> bool {
-        let (Some(expected), Some(actor)) = (&self.actor, actor) else {
-            return self.actor.is_none();
-        };
-        let short = actor.rsplit_once(" (").map_or(actor, |(name, _)| name);
-        let bare = short.split_once(':').map_or(short, |(_, name)| name);
-        [actor, short, bare].contains(&expected.as_str())
+    pub(super) fn may_want_requests(&self, first: TurnId, last: TurnId) -> bool {
+        let next = self.requests.range(first..).next();
+        self.requests.is_empty() || next.is_some_and(|id| *id <= last)
     }
 
     pub(super) fn matches_status(&self, status: Option<u16>) -> bool {
@@ -311,7 +317,15 @@ pub(super) fn to_search_entry(
     position: AuditTrailPosition,
     frame: &AuditRecordFrame<'_>,
 ) -> anyhow::Result<AuditSearchEntry> {
-    let fields = AuditSearchFields::parse(frame)?;
+    describe(position, frame, AuditSearchFields::parse(frame)?)
+}
+
+/// Like [`to_search_entry`], with the record's fields.
+pub(super) fn describe(
+    position: AuditTrailPosition,
+    frame: &AuditRecordFrame<'_>,
+    fields: AuditSearchFields<'_>,
+) -> anyhow::Result<AuditSearchEntry> {
     let AuditRecord {
         seq, what: event, ..
     } = frame.record()?;
@@ -331,6 +345,7 @@ pub(super) fn to_search_entry(
     let named_project = fields.project.map(String::from);
     let (project, changed_project) = match event {
         AuditEvent::Administered { .. } | AuditEvent::FilterSet { .. } => (None, named_project),
+        _ if KEY_CHANGE_EVENTS.contains(&fields.event) => (None, named_project),
         _ => (named_project, None),
     };
     Ok(AuditSearchEntry {
@@ -342,6 +357,10 @@ pub(super) fn to_search_entry(
         request: fields.request,
         project,
         changed_project,
+        target: fields.target,
+        actor: fields.actor.map(String::from),
+        model: fields.model.map(str::to_owned),
+        tokens: used_tokens(&event),
         key: fields.key.map(str::to_owned),
         address,
         status: fields.status,
@@ -360,7 +379,23 @@ pub(super) fn to_search_entry(
     })
 }
 
-fn routing_facts(event: &AuditEvent) -> RequestRoutingFacts {
+fn used_tokens(event: &AuditEvent) -> Option<RequestTokenCounts> {
+    let (AuditEvent::TurnClosed(end) | AuditEvent::TurnCorrected(end)) = event else {
+        return None;
+    };
+    match &end.outcome {
+        TurnOutcome::Finished { usage, .. }
+        | TurnOutcome::Cancelled { usage, .. }
+        | TurnOutcome::Failed { usage, .. } => Some(RequestTokenCounts {
+            prompt_tokens: usage.prompt_tokens.into(),
+            cached_tokens: usage.cached_tokens.into(),
+            completion_tokens: usage.completion_tokens.into(),
+        }),
+        TurnOutcome::Abandoned => None,
+    }
+}
+
+pub(super) fn routing_facts(event: &AuditEvent) -> RequestRoutingFacts {
     if let AuditEvent::Erased { turn, .. } = event
         && let ErasureTarget::User(user) = ErasureTarget::decode(*turn)
     {

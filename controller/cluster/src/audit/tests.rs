@@ -22,6 +22,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
+use super::export::AuditExportFilter;
 use super::index::AuditIndexStore;
 use super::proof::prove;
 use super::search::{self, AuditScanStart, AuditSearchQuery};
@@ -125,17 +126,17 @@ impl Site {
     }
 
     fn export(&self) -> tempfile::TempDir {
-        self.export_of((0, u64::MAX))
+        self.export_of(&AuditExportFilter::default())
     }
 
-    fn export_of(&self, period: (u64, u64)) -> tempfile::TempDir {
+    fn export_of(&self, filter: &AuditExportFilter) -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
         let mut stream = Vec::new();
         export::send(
             &self.store.reader(),
             &AuditIndexStore::new(self.dir.path()),
             &name("a"),
-            period,
+            filter,
             &self.key,
             self.other_signers.clone(),
             &mut stream,
@@ -226,7 +227,7 @@ fn a_search_finds_exactly_what_reading_everything_finds() {
         );
         check(
             AuditSearchQuery {
-                request,
+                requests: request.into_iter().collect(),
                 ..AuditSearchQuery::default()
             },
             &|entry| entry.request == request,
@@ -343,11 +344,16 @@ fn a_record_that_was_changed_on_the_disk_is_found_by_its_checkpoint() {
 #[test]
 fn the_export_of_a_period_ends_with_checkpoints_for_it() {
     let site = Site::new(|_| ());
-    let report = verify::verify_export(site.export_of((0, DAY_MS)).path(), None).unwrap();
+    // The first segment ends with a checkpoint, which only the next one signs.
+    let week = AuditExportFilter {
+        until_ms: Some(7 * DAY_MS),
+        ..AuditExportFilter::default()
+    };
+    let report = verify::verify_export(site.export_of(&week).path(), None).unwrap();
     let trail = &report.trails[0];
     assert_eq!(
         (trail.last, trail.checkpointed, trail.faults.len()),
-        (854, Some((1, 853)), 0)
+        (427, Some((1, 853)), 0)
     );
 }
 
@@ -368,10 +374,11 @@ fn a_beginning_that_is_missing_without_having_expired_is_a_fault() {
         audit: AuditFrameBuffer::default(),
     });
     site.store.flush().unwrap();
-    assert_eq!(
-        site.faults(site.export_of((8 * DAY_MS, u64::MAX)).path()),
-        [""; 0]
-    );
+    let later = AuditExportFilter {
+        since_ms: Some(8 * DAY_MS),
+        ..AuditExportFilter::default()
+    };
+    assert_eq!(site.faults(site.export_of(&later).path()), [""; 0]);
 
     site.store.expire_audit_segments(1).unwrap();
     let faults = site.faults(site.export().path());

@@ -2,7 +2,8 @@
 //!
 //! Two independent checks run on every line. The manifest shows what was changed after the export, and
 //! names the record. The checkpoints show what was changed on a controller's disk before it, and name the
-//! records between two of them.
+//! records between two of them. With a filter, the checkpoints are checked against the hashes of all records, and the
+//! lines against theirs among those.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,17 +13,15 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use izar_admin_types::audit::proof::AuditCheckpointSignerKey;
 use izar_admin_types::audit::{MissingAuditRecords, is_gap_omitted};
-use izar_common::blob;
+use izar_common::blob::{self, Sha256Hasher};
 use izar_common::id::Hash;
-use izar_state::audit::{
-    AuditEvent, AuditRecord, AuditRecordLeadingFields, MAX_AUDIT_RECORD_BYTES,
-};
+use izar_state::audit::{AuditRecordLeadingFields, MAX_AUDIT_RECORD_BYTES};
 use izar_state::base::merkle::{self, MerkleFrontier};
 use serde::Serialize;
 
 use super::export::{
-    AUDIT_EXPORT_MANIFEST_FILE, AuditExportManifestEntry, RetainedTrailStart,
-    SignedAuditExportManifest,
+    AUDIT_EXPORT_MANIFEST_FILE, AuditExportFilter, AuditExportManifestEntry, ExportedCheckpoint,
+    RetainedTrailStart, SelectedAuditRecords, SignedAuditExportManifest,
 };
 
 /// Faults that are listed for one trail. Checking stops after them.
@@ -37,8 +36,10 @@ pub struct AuditExportVerificationReport {
     pub public_key: Hash,
     pub created_ms: u64,
     pub trails: Vec<TrailVerificationReport>,
-    /// What the site was known to lack. That is no fault of the export.
+    /// What the site was known to lack. The export is then incomplete, even if it is unchanged.
     pub missing: Vec<MissingAuditRecords>,
+    #[serde(skip_serializing_if = "AuditExportFilter::is_empty")]
+    pub filter: AuditExportFilter,
 }
 
 /// The result for one trail.
@@ -46,6 +47,8 @@ pub struct AuditExportVerificationReport {
 pub struct TrailVerificationReport {
     pub name: String,
     pub records: u64,
+    /// The records that do not match the filter, and appear only as hashes.
+    pub hashes: u64,
     /// The times of the first and the last record.
     pub first_ms: u64,
     pub last_ms: u64,
@@ -60,6 +63,13 @@ pub struct TrailVerificationReport {
     /// See [`AuditExportManifestEntry::omitted`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<(u64, u64)>,
+}
+
+/// A line of `NAME.jsonl`.
+struct ExportedRecord {
+    seq: u64,
+    leaf: Hash,
+    is_checkpoint: bool,
 }
 
 /// Compares lines with the hashes that the manifest signs.
@@ -127,6 +137,7 @@ pub fn verify_export(
         created_ms: manifest.created_ms,
         trails,
         missing: manifest.missing,
+        filter: manifest.filter,
     })
 }
 
@@ -157,70 +168,18 @@ impl TrailVerificationReport {
                 ));
             }
         }
-        let [lines, leaves] =
-            ["jsonl", "leaves"].map(|extension| format!("{}.{extension}", self.name));
-        let open = |name: &str| {
-            let file = File::open(folder.join(name)).with_context(|| format!("open {name}"))?;
-            anyhow::Ok(BufReader::with_capacity(AUDIT_VERIFY_BUFFER_BYTES, file))
-        };
-        let mut leaf_verifier = Some(AuditLeafHashVerifier {
-            runs: &trail.runs,
-            leaves: open(&leaves)?,
-            next_index: 0,
-        });
-        if blob::hash_file(&folder.join(&leaves))?.0 != trail.leaves {
-            self.faults.push(format!("{leaves} was changed"));
-            leaf_verifier = None;
-        }
-
-        let mut lines = open(&lines)?;
-        let mut line = Vec::new();
         let mut checkpoints = AuditCheckpointVerifier {
             may_begin_late: is_copy || trail.beginning.is_some_and(|start| start.unrecorded == 0),
             ..AuditCheckpointVerifier::default()
         };
-        while (&mut lines)
-            .take(MAX_AUDIT_RECORD_BYTES as u64)
-            .read_until(b'\n', &mut line)?
-            > 0
-        {
-            ensure!(
-                self.faults.len() < MAX_REPORTED_AUDIT_FAULTS,
-                "stopped at line {}",
-                self.records
-            );
-            self.records += 1;
-            let json = line.strip_suffix(b"\n").unwrap_or(&line);
-            if let Some(prefix) = AuditRecordLeadingFields::parse(json) {
-                let leaf = merkle::leaf_hash(json);
-                if let Some(leaf_verifier) = &mut leaf_verifier {
-                    leaf_verifier.check(prefix.seq, leaf, &mut self.faults)?;
-                }
-                checkpoints.push(prefix.seq, leaf);
-                if prefix.event == "checkpoint" {
-                    self.faults
-                        .extend(checkpoints.check(json, prefix.seq, signers).err());
-                }
-                if self.records == 1 {
-                    self.first = prefix.seq;
-                    self.first_ms = prefix.ms;
-                }
-                self.last = prefix.seq;
-                self.last_ms = prefix.ms;
-            } else {
-                self.faults
-                    .push(format!("line {} is not a record", self.records));
+        match trail.selection {
+            Some(selection) => {
+                self.check_selection(folder, trail, selection, &mut checkpoints, signers)?
             }
-            line.clear();
+            None => self.check_all(folder, trail, &mut checkpoints, signers)?,
         }
 
         self.checkpointed = checkpoints.verified_range;
-        if let Some(seq) =
-            leaf_verifier.and_then(|leaf_verifier| leaf_verifier.seq_at(leaf_verifier.next_index))
-        {
-            self.faults
-                .push(format!("the file ends before record {seq}"));
-        }
         let reached = checkpoints.seq_before_pending;
         let required = trail.signed;
         ensure!(
@@ -228,6 +187,149 @@ impl TrailVerificationReport {
             "no checkpoint signs records {} to {required}",
             reached + 1
         );
+        Ok(())
+    }
+
+    fn check_all(
+        &mut self,
+        folder: &Path,
+        trail: &AuditExportManifestEntry,
+        checkpoints: &mut AuditCheckpointVerifier,
+        signers: &[AuditCheckpointSignerKey],
+    ) -> anyhow::Result<()> {
+        let mut leaf_verifier = Some(AuditLeafHashVerifier {
+            runs: &trail.runs,
+            leaves: self.open(folder, "leaves")?,
+            next_index: 0,
+        });
+        if let Err(error) = self.check_file(folder, "leaves", trail.leaves) {
+            self.faults.push(error.to_string());
+            leaf_verifier = None;
+        }
+
+        let mut lines = self.open(folder, "jsonl")?;
+        let mut line = Vec::new();
+        while let Some(record) = self.read_record(&mut lines, &mut line)? {
+            if let Some(leaf_verifier) = &mut leaf_verifier {
+                leaf_verifier.check(record.seq, record.leaf, &mut self.faults)?;
+            }
+            checkpoints.push(record.seq, record.leaf);
+            if record.is_checkpoint {
+                let exported = ExportedCheckpoint::from_record(&line);
+                self.faults
+                    .extend(checkpoints.check(exported, record.seq, signers).err());
+            }
+        }
+        if let Some(seq) =
+            leaf_verifier.and_then(|leaf_verifier| leaf_verifier.seq_at(leaf_verifier.next_index))
+        {
+            self.faults
+                .push(format!("the file ends before record {seq}"));
+        }
+        Ok(())
+    }
+
+    /// Goes through all hashes, and takes each record and each checkpoint when its number comes up.
+    fn check_selection(
+        &mut self,
+        folder: &Path,
+        trail: &AuditExportManifestEntry,
+        selection: SelectedAuditRecords,
+        checkpoints: &mut AuditCheckpointVerifier,
+        signers: &[AuditCheckpointSignerKey],
+    ) -> anyhow::Result<()> {
+        self.hashes = trail.leaf_count().saturating_sub(selection.records);
+        self.check_file(folder, "leaves", trail.leaves)?;
+        self.check_file(folder, "checkpoints", selection.checkpoints)?;
+        let mut leaves = self.open(folder, "leaves")?;
+        let mut exported = serde_json::Deserializer::from_reader(self.open(folder, "checkpoints")?)
+            .into_iter::<ExportedCheckpoint>();
+        let mut lines = self.open(folder, "jsonl")?;
+        let mut line = Vec::new();
+
+        let mut selected = Sha256Hasher::default();
+        let mut next_record = self.read_record(&mut lines, &mut line)?;
+        let mut next_checkpoint = exported.next().transpose()?;
+        for seq in trail.runs.iter().flat_map(|&(first, last)| first..=last) {
+            let mut leaf = Hash([0; 32]);
+            leaves.read_exact(&mut leaf.0)?;
+            checkpoints.push(seq, leaf);
+            if let Some(checkpoint) = next_checkpoint.take_if(|next| next.seq == seq) {
+                self.faults
+                    .extend(checkpoints.check(Some(checkpoint), seq, signers).err());
+                next_checkpoint = exported.next().transpose()?;
+            }
+            if let Some(record) = next_record.take_if(|next| next.seq == seq) {
+                if record.leaf != leaf {
+                    self.faults.push(format!("record {seq} was changed"));
+                }
+                selected.update(&leaf.0);
+                next_record = self.read_record(&mut lines, &mut line)?;
+            }
+        }
+        if let Some(ExportedRecord { seq, .. }) = next_record {
+            self.faults.push(format!("record {seq} was added or moved"));
+        } else if self.records != selection.records {
+            self.faults.push(format!(
+                "the file has {} records, but {} were exported",
+                self.records, selection.records
+            ));
+        } else if selected.finish() != selection.leaves {
+            self.faults
+                .push("some records were replaced by others".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Reads the next record into `line`, and counts it.
+    fn read_record(
+        &mut self,
+        lines: &mut BufReader<File>,
+        line: &mut Vec<u8>,
+    ) -> anyhow::Result<Option<ExportedRecord>> {
+        loop {
+            line.clear();
+            let mut bounded = lines.by_ref().take(MAX_AUDIT_RECORD_BYTES as u64);
+            if bounded.read_until(b'\n', line)? == 0 {
+                return Ok(None);
+            }
+            ensure!(
+                self.faults.len() < MAX_REPORTED_AUDIT_FAULTS,
+                "stopped at line {}",
+                self.records
+            );
+            self.records += 1;
+            let json = line.strip_suffix(b"\n").unwrap_or(line);
+            let Some(prefix) = AuditRecordLeadingFields::parse(json) else {
+                self.faults
+                    .push(format!("line {} is not a record", self.records));
+                continue;
+            };
+            if self.records == 1 {
+                self.first = prefix.seq;
+                self.first_ms = prefix.ms;
+            }
+            self.last = prefix.seq;
+            self.last_ms = prefix.ms;
+            return Ok(Some(ExportedRecord {
+                seq: prefix.seq,
+                leaf: merkle::leaf_hash(json),
+                is_checkpoint: prefix.event == "checkpoint",
+            }));
+        }
+    }
+
+    fn open(&self, folder: &Path, extension: &str) -> anyhow::Result<BufReader<File>> {
+        let name = format!("{}.{extension}", self.name);
+        let file = File::open(folder.join(&name)).with_context(|| format!("open {name}"))?;
+        Ok(BufReader::with_capacity(AUDIT_VERIFY_BUFFER_BYTES, file))
+    }
+
+    fn check_file(&self, folder: &Path, extension: &str, signed: Hash) -> anyhow::Result<()> {
+        let name = format!("{}.{extension}", self.name);
+        let (hash, _) =
+            blob::hash_file(&folder.join(&name)).with_context(|| format!("read {name}"))?;
+        ensure!(hash == signed, "{name} was changed");
         Ok(())
     }
 }
@@ -295,16 +397,14 @@ impl AuditCheckpointVerifier {
     /// Checks the checkpoint in record `seq`, which was just pushed.
     fn check(
         &mut self,
-        json: &[u8],
+        exported: Option<ExportedCheckpoint>,
         seq: u64,
         signers: &[AuditCheckpointSignerKey],
     ) -> Result<(), String> {
         let previous = self.signed_tree.take();
-        let checkpoint = match serde_json::from_slice(json) {
-            Ok(AuditRecord {
-                site,
-                what: AuditEvent::Checkpoint(checkpoint),
-                ..
+        let checkpoint = match exported {
+            Some(ExportedCheckpoint {
+                site, checkpoint, ..
             }) if signers.iter().any(|key| key.has_signed(&site, &checkpoint))
                 && checkpoint.last < seq =>
             {

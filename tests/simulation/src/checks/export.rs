@@ -90,7 +90,7 @@ async fn send(controller: Controller) -> anyhow::Result<Vec<u8>> {
             &disk,
             &audit.indexes(),
             &config.site,
-            (0, u64::MAX),
+            &export::AuditExportFilter::default(),
             audit.key(),
             audit.other_signers(),
             &mut stream,

@@ -1,5 +1,7 @@
 //! Sites with real disks lose each other in turn. The link is played by hand.
 
+mod filtered;
+
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -28,13 +30,17 @@ use izar_state::{ReplicatedState, RowChange};
 
 use super::copies::{CopiedTrailReader, NextPart, WantedRecords};
 use super::index;
+use crate::audit::export::AuditExportFilter;
 use crate::audit::index::AuditIndexStore;
 use crate::audit::search::{self, AuditScanStart, AuditSearchQuery};
 use crate::audit::{export, proof, verify};
 use crate::sites::trail;
 
 const RETENTION_MS: u64 = 200 * DAY_MS;
-const ALL_TIME: (u64, u64) = (0, u64::MAX);
+const ALL_TIME: Period = (None, None);
+
+/// The first day, and the day after the last.
+type Period = (Option<u64>, Option<u64>);
 
 struct Site {
     dir: tempfile::TempDir,
@@ -87,6 +93,10 @@ impl Site {
     }
 
     fn run(&mut self, command: Command) {
+        assert_eq!(self.try_run(command), CommandReply::Done);
+    }
+
+    fn try_run(&mut self, command: Command) -> CommandReply {
         let seq = self.state.applied_index() + 1;
         let batch = CommandBatch {
             origin: ControllerIncarnation {
@@ -98,9 +108,9 @@ impl Site {
             proposed_at: Hlc::from_ms(self.day * DAY_MS),
             commands: vec![command],
         };
-        let output = self.state.apply(seq, &batch);
-        assert_eq!(output.replies, [CommandReply::Done]);
+        let mut output = self.state.apply(seq, &batch);
         self.write(output.changes, output.audit);
+        output.replies.remove(0)
     }
 
     fn write(&mut self, changes: Vec<RowChange>, audit: audit::AuditFrameBuffer) {
@@ -268,16 +278,24 @@ impl Site {
         records.len()
     }
 
-    fn export(&mut self, period: (u64, u64)) -> Export {
+    fn export_folder(&mut self, filter: &AuditExportFilter) -> tempfile::TempDir {
         self.store.flush().unwrap();
         let folder = tempfile::tempdir().unwrap();
         let indexes = AuditIndexStore::new(self.dir.path());
         let mut stream = Vec::new();
         let site = self.state.site();
         let disk = self.store.reader();
-        export::send(&disk, &indexes, site, period, &key(), vec![], &mut stream).unwrap();
+        export::send(&disk, &indexes, site, filter, &key(), vec![], &mut stream).unwrap();
         export::receive(&stream[..], folder.path(), false).unwrap();
+        folder
+    }
 
+    fn export(&mut self, (since, until): Period) -> Export {
+        let folder = self.export_folder(&AuditExportFilter {
+            since_ms: since.map(|day| day * DAY_MS),
+            until_ms: until.map(|day| day * DAY_MS),
+            ..AuditExportFilter::default()
+        });
         let report = verify::verify_export(folder.path(), Some(key().public_key())).unwrap();
         let mut calls = BTreeMap::new();
         for trail in &report.trails {
@@ -435,7 +453,7 @@ fn records_that_never_arrived_are_named_for_any_period_and_by_the_next_site() {
     d.join(0x30, &mut c);
     c.return_trails(&mut d, 100);
     c.exchange(&mut d);
-    for (site, period) in [(&mut c, (80 * DAY_MS, u64::MAX)), (&mut d, ALL_TIME)] {
+    for (site, period) in [(&mut c, (Some(80), None)), (&mut d, ALL_TIME)] {
         let missing = site.export(period).missing;
         assert!(
             matches!(&missing[..], [part] if part.starts_with("records 1 to 5 of ")),
@@ -474,9 +492,8 @@ fn an_export_of_a_period_has_the_records_that_were_returned_after_it() {
     a.join(0x20, &mut b);
     b.return_all(&mut a);
     a.serve(70..90);
-    let days = a.export((5 * DAY_MS, 15 * DAY_MS)).days("a");
-    assert!((5..15).all(|day| days.contains(&day)), "{days:?}");
-    assert!(!days.contains(&20) && !days.contains(&80), "{days:?}");
+    let days = a.export((Some(5), Some(15))).days("a");
+    assert_eq!(days, Vec::from_iter(5..15));
 }
 
 #[test]
@@ -528,7 +545,7 @@ fn a_key_that_a_later_life_has_replaced_still_vouches_for_an_earlier_one() {
         &disk,
         &indexes,
         site,
-        ALL_TIME,
+        &AuditExportFilter::default(),
         &new_key,
         signers,
         &mut stream,
