@@ -74,13 +74,22 @@ class Property(Batching):
         answer = until(decided)
         return {"status_code": answer.status_code, "body": answer.json()}
 
-    def check(self, seed, part_of_need):
+    def limited_key(self, seed, owner, tokens):
+        """A key with a daily quota, or one whose project or tenant has a monthly budget."""
+        if owner == "keys":
+            return self.change(f"keys create --tokens-per-day {tokens}")
+        self.izar(f"tenants set limited-{seed}")
+        self.izar(f"projects create limited-{seed} --tenant limited-{seed}")
+        self.izar(f"{owner} set limited-{seed} --tokens-per-month {tokens}")
+        return self.change(f"keys create --project limited-{seed}")
+
+    def check(self, seed, owner, part_of_need):
         print(f"seed {seed}, {part_of_need} of the need")
         draw = random.Random(seed)
         questions = [self.draw_question(draw) for _ in range(CHATS + LINES)]
         # A request that has a limit needs room for all of it.
         quota = int(part_of_need * sum(question.tokens for question in questions)) + 64
-        key = self.change(f"keys create --tokens-per-day {quota}")
+        key = self.limited_key(seed, owner, quota)
         places = [draw.randrange(len(self.endpoints)) for _ in range(CHATS + 1)]
         with ThreadPoolExecutor(CHATS + 1) as pool:
             lines = pool.submit(self.run_batch, [one.body for one in questions[CHATS:]], key, places.pop())
@@ -108,9 +117,10 @@ class Property(Batching):
         self.assertEqual(answers == [question.choices for question in questions], part_of_need >= 1)
 
     def test_no_answer_is_shortened_while_it_fits_and_the_quota_holds(self):
-        for seed, part_of_need in enumerate([3, 1, 1, 0.7, 0.4]):
+        daily = [("keys", part_of_need) for part_of_need in (3, 1, 1, 0.7, 0.4)]
+        for seed, (owner, part_of_need) in enumerate([*daily, ("tenants", 1), ("projects", 0.7)]):
             with self.subTest(seed=seed):
-                self.check(seed, part_of_need)
+                self.check(seed, owner, part_of_need)
 
 
 class OneSite(Property, Cluster):
@@ -180,3 +190,17 @@ class Hosted(Batching, Configured):
         each = hosted.USAGE["prompt_tokens"] + hosted.USAGE["completion_tokens"]
         self.assertEqual(limits, [limits[0] - each * number for number in range(6)])
         self.assertGreater(limits[0], 1700)
+
+    def test_an_answer_fails_if_only_its_prompts_reservation_has_cut_it(self):
+        usage = {"prompt_tokens": 1140, "completion_tokens": 100}
+        self.provider.script = [hosted.event({"content": "Fi"}, "length", usage), b"data: [DONE]\n\n"]
+        key = self.izar(f"keys create --project {self.project} --tokens-per-day 6000")
+        self.assert_refused(self.post({"model": "far", "messages": said("word " * 1140)}, key), 429, "by its bytes")
+
+    def test_a_line_of_a_batch_says_what_was_left_out(self):
+        self.provider.script = hosted.says("Fine.")
+        self.set_list("[projects] block\nnightingale\n")
+        later = [{"role": "assistant", "content": "Noted."}, *said("Go on.")]
+        bodies = [{"model": "far", "messages": said(text) + later} for text in ("Nightingale", "Hello")]
+        lines = self.run_batch(bodies, self.key)
+        self.assertEqual([line.get("omitted") for line in lines], ["messages=content_filter", None])

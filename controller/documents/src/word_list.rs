@@ -195,7 +195,8 @@ impl NormalizedWordList {
             }
         };
         let checked_terms = if terms.is_empty() { &filled } else { &terms };
-        if !checked_terms.is_empty() && line::looks_like_regex(line.content) {
+        let has_wildcard = checked_terms.iter().any(|term| line::has_wildcard(term));
+        if has_wildcard || !checked_terms.is_empty() && line::looks_like_regex(line.content) {
             ambiguities.push(WordListLineAmbiguity::Regex);
         } else if checked_terms.iter().any(|term| line::names_pii_kinds(term)) {
             ambiguities.push(WordListLineAmbiguity::PiiKindName);

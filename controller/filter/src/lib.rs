@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 pub use decoded_copy::{apply_changes_to_original, decode};
 pub use escape::{EscapesTooDeep, MAX_ESCAPE_DEPTH, check_escape_depth};
 pub use labels::{MaskLabeler, contains_label, label_pattern};
-pub use list::{MAX_WORD_LIST_BYTES, WordList, WordListErrors};
+pub use list::{MAX_WORD_LIST_BYTES, PROVIDER_CATEGORY_NAME, WordList, WordListErrors};
 pub use numbers::{PiiKind, find_pii};
 pub use pseudonyms::{PseudonymRestorer, PseudonymTable};
 pub use text_filter::{

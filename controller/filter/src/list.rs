@@ -32,7 +32,7 @@ const MAX_REPORTED_WORD_LIST_ERRORS: usize = 10;
 /// The section of phrases in which terms do not count.
 const ALLOW_SECTION_NAME: &str = "allow";
 /// The category that [`WordList::parse_for_provider`] adds. No list can have this name.
-const PROVIDER_CATEGORY_NAME: &str = "provider:numbers";
+pub const PROVIDER_CATEGORY_NAME: &str = "provider:numbers";
 const DEFAULT_REFUSAL_REPLY: &str = "Sorry, I can't help with that.";
 
 /// A parsed word list that is ready for searching.

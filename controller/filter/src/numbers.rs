@@ -201,9 +201,7 @@ impl PiiScanner {
             if kind != PiiKind::Email {
                 self.last_match_end = span.end;
             }
-            let source = |span: &Range<usize>| {
-                self.text.source_position(span.start)..self.text.source_position(span.end)
-            };
+            let source = |span: &Range<usize>| self.text.source_span(span.clone());
             let matching = rules.iter().filter(|rule| rule.kind == kind);
             found.extend(matching.map(|PiiRule { rule, .. }| {
                 PiiMatch {

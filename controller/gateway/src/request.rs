@@ -22,7 +22,7 @@ use izar_inference::admit::{AdmittedRequest, NewOrExistingTurn, PromptAwaitingAd
 use izar_inference::auth::{AccessRecheckInputs, ApiCaller};
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
-use izar_inference::input::{InferenceRequest, Prompt};
+use izar_inference::input::{InferenceRequest, Prompt, PromptOverflowPolicy};
 use izar_inference::memory;
 use izar_inference::offload::offload_if_large;
 use izar_inference::output::{AnswerMetadata, EventIdPlacement, RetrievedPassages};
@@ -535,7 +535,8 @@ async fn admit_request(
     let is_streaming = request.options.stream;
     let include_usage = request.options.include_usage;
     let reasoning = request.options.reasoning;
-    let echoed_fields = request.options.echoed_fields.clone();
+    let mut echoed_fields = request.options.echoed_fields.clone();
+    let overflow = request.options.overflow;
     if matches!(turn_kind, NewOrExistingTurn::Resume(_)) && !is_streaming {
         return Err(Error::invalid(
             "Last-Event-ID",
@@ -606,6 +607,12 @@ async fn admit_request(
         ));
     }
 
+    // A dialect cannot know the operator's setting. Its own field comes before any JSON of the client's.
+    if overflow.allows_truncation(&admitted.model) && overflow == PromptOverflowPolicy::Unspecified
+    {
+        let (off, on) = (r#""truncation":"disabled""#, r#""truncation":"auto""#);
+        echoed_fields = echoed_fields.replacen(off, on, 1).into();
+    }
     admitted.resources.memory.grow(echoed_fields.len())?;
     admitted.record.source_items.extend(source_items);
     let metadata = AnswerMetadata {

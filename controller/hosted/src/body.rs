@@ -165,7 +165,7 @@ impl ProviderRequestBody {
             json,
             max_tokens_field: rules.max_tokens_field,
             prompt_estimate,
-            loss_detector: LossDetector::new(conversation),
+            loss_detector: LossDetector::new(conversation, model.settings.context),
             adaptations,
         })
     }

@@ -16,6 +16,8 @@ use crate::events::{AnswerUpdate, Error, ProviderFinishReason};
 const MIN_TRUNCATED_PROMPT_TOKENS: u32 = 2_048;
 /// A tokenizer may need so many times fewer tokens than estimated.
 const MAX_OVERESTIMATE_FACTOR: u32 = 3;
+/// A server that cuts a prompt to a length may miss that by a few special tokens.
+const CONTEXT_EDGE_TOKENS: u32 = 8;
 /// The most subschemas of a tool that are searched for a required field. References can form a cycle.
 const MAX_SEARCHED_SUBSCHEMAS: usize = 64;
 
@@ -24,6 +26,8 @@ const MAX_SEARCHED_SUBSCHEMAS: usize = 64;
 pub struct LossDetector {
     /// See [`TokenEstimate::of_certain_text`].
     estimated_tokens: u32,
+    /// The context length in the provider's settings.
+    context_tokens: u32,
     /// The tools that require a field, by the names that the provider gets.
     tools_with_required_fields: HashSet<String>,
 }
@@ -36,13 +40,14 @@ pub struct PromptTruncation {
 }
 
 impl LossDetector {
-    pub fn new(chat: &Conversation) -> Self {
+    pub fn new(chat: &Conversation, context_tokens: u32) -> Self {
         let tools = chat.tools.iter().filter(|tool| {
             let schema = &tool.definition["function"]["parameters"];
             requires_field(schema, schema, &mut 0)
         });
         Self {
             estimated_tokens: TokenEstimate::of_certain_text(chat).tokens(),
+            context_tokens,
             tools_with_required_fields: tools.map(|tool| tool.name.clone()).collect(),
         }
     }
@@ -65,18 +70,36 @@ impl LossDetector {
     }
 
     /// Compares the prompt with what the provider says that it has read. Without a report, nothing is known.
-    pub fn prompt_truncation(&self, reported: TokenUsage) -> Option<PromptTruncation> {
+    pub fn prompt_truncation(
+        &self,
+        reported: TokenUsage,
+        max_tokens: u32,
+    ) -> Option<PromptTruncation> {
         let mut reported_tokens = reported.prompt_tokens;
         // Such a provider counts the cached tokens apart from the others.
         if reported.cached_tokens > reported_tokens {
             reported_tokens = reported_tokens.saturating_add(reported.cached_tokens);
         }
-        let is_truncated = self.estimated_tokens >= MIN_TRUNCATED_PROMPT_TOKENS
+        let is_far_too_few = self.estimated_tokens >= MIN_TRUNCATED_PROMPT_TOKENS
             && (1..self.estimated_tokens / MAX_OVERESTIMATE_FACTOR).contains(&reported_tokens);
+        let is_truncated = is_far_too_few || self.was_cut_to_context(reported_tokens, max_tokens);
         is_truncated.then_some(PromptTruncation {
             estimated_tokens: self.estimated_tokens,
             reported_tokens,
         })
+    }
+
+    /// Whether a prompt that seems too long was reported as filling the context, with or without room for the answer.
+    ///
+    /// The estimate for English is often a third too high. So only a count at one of these two edges is evidence by
+    /// itself. One between them, as when whole messages are dropped, needs a prompt that can hardly have fitted.
+    fn was_cut_to_context(&self, reported_tokens: u32, max_tokens: u32) -> bool {
+        let context = self.context_tokens;
+        let with_room = context - max_tokens.min(context / 2);
+        let excess = self.estimated_tokens.saturating_sub(context);
+        let is_at = |edge: u32| reported_tokens.abs_diff(edge) <= CONTEXT_EDGE_TOKENS;
+        excess > context / 4 && (is_at(context) || is_at(with_room))
+            || excess > context && (with_room..=context).contains(&reported_tokens)
     }
 }
 
@@ -123,7 +146,7 @@ mod tests {
             name: "f".into(),
             definition: json!({"function": {"name": "f", "parameters": schema}}),
         });
-        LossDetector::new(&chat).check_arguments(&AnswerUpdate {
+        LossDetector::new(&chat, 8_192).check_arguments(&AnswerUpdate {
             pieces: vec![
                 (AnswerPartKind::Call(0), "f".to_owned()),
                 (AnswerPartKind::Arguments(0), arguments.to_owned()),
@@ -139,7 +162,7 @@ mod tests {
             cached_tokens,
             ..TokenUsage::default()
         };
-        let truncation = LossDetector::new(chat).prompt_truncation(reported);
+        let truncation = LossDetector::new(chat, 100_000).prompt_truncation(reported, 100);
         truncation.is_some()
     }
 
@@ -176,6 +199,28 @@ mod tests {
         assert!(!is_truncated(&long, 0, 0));
         assert!(!is_truncated(&long, 20, 6_000));
         assert!(!is_truncated(&question(&"word ".repeat(1_000)), 5, 0));
+    }
+
+    #[test]
+    fn a_prompt_is_truncated_if_it_seems_too_long_and_its_count_fills_the_context() {
+        // A word is estimated at 1.5 tokens.
+        for (words, prompt_tokens, is_cut) in [
+            (14_000, 8_192, true),
+            (14_000, 7_500, true),
+            (9_000, 8_190, true),
+            (9_000, 7_192, true),
+            (7_500, 7_500, false),
+            (6_000, 8_190, false),
+            (14_000, 14_000, false),
+        ] {
+            let detector = LossDetector::new(&question(&"word ".repeat(words)), 8_192);
+            let reported = TokenUsage {
+                prompt_tokens,
+                ..TokenUsage::default()
+            };
+            let truncation = detector.prompt_truncation(reported, 1_000);
+            assert_eq!(truncation.is_some(), is_cut, "{words} {prompt_tokens}");
+        }
     }
 
     #[test]

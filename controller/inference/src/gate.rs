@@ -7,6 +7,7 @@
 //! guard that [`ContentGateResult`] carries.
 
 mod chat;
+mod echo;
 mod guard_input;
 mod masker;
 mod moderation;

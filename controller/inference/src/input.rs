@@ -56,7 +56,7 @@ pub fn is_blank(message: &ChatMessage) -> bool {
 /// Which part of a prompt is kept if it is too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PromptTruncationOptions {
-    /// How many tokens; `None`: as many as leave room for one token of the answer.
+    /// How many tokens; `None`: as many as leave room for the answer.
     pub max_tokens: Option<u32>,
     /// Keeps the beginning of the prompt instead of its end.
     pub keeps_beginning: bool,
@@ -74,25 +74,17 @@ pub enum PromptOverflowPolicy {
 }
 
 impl PromptOverflowPolicy {
-    /// Reads the field `truncation`.
-    pub fn parse(value: Option<&str>) -> Result<Self, Error> {
-        match value {
-            None => Ok(Self::Unspecified),
-            Some("auto") => Ok(Self::Truncate),
-            Some("disabled") => Ok(Self::Refuse),
-            Some(_) => Err(Error::invalid(
+    /// Reads the field `truncation`, and Ollama's `truncate`. Gateways pass either on to any dialect. A no in one counts
+    /// more than a yes in the other.
+    pub fn parse(truncation: Option<&str>, truncate: Option<bool>) -> Result<Self, Error> {
+        match (truncation, truncate) {
+            (None, None) => Ok(Self::Unspecified),
+            (Some("disabled"), _) | (None | Some("auto"), Some(false)) => Ok(Self::Refuse),
+            (None | Some("auto"), _) => Ok(Self::Truncate),
+            (Some(_), _) => Err(Error::invalid(
                 "truncation",
                 "`truncation` must be auto or disabled",
             )),
-        }
-    }
-
-    /// Reads a switch, such as Ollama's `truncate`.
-    pub fn from_switch(truncates: Option<bool>) -> Self {
-        match truncates {
-            None => Self::Unspecified,
-            Some(true) => Self::Truncate,
-            Some(false) => Self::Refuse,
         }
     }
 

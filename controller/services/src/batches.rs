@@ -76,8 +76,7 @@ pub trait BatchLineHandler: Send + Sync {
     /// Whether the memory of an answer is already reserved from its key's budget.
     fn reserves_answer_memory(&self) -> bool;
 
-    /// Returns the whole answer, and the turn that gave it.
-    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>>;
+    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<BatchLineAnswer, Error>>;
 }
 
 /// One attempt at a request of a batch. Its key has been checked.
@@ -90,6 +89,14 @@ pub struct BatchLineAttempt {
     pub earlier_turn: Option<TurnRecord>,
     /// Whether the last quarter of the batch's completion window is still ahead.
     pub can_wait: bool,
+}
+
+/// The whole answer to a request of a batch.
+pub struct BatchLineAnswer {
+    pub turn: TurnId,
+    pub body: Bytes,
+    /// What a direct call would get in `X-Izar-Omitted`.
+    pub omitted: Option<String>,
 }
 
 /// What is stored of a batch.

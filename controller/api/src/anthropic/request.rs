@@ -47,6 +47,8 @@ pub struct Body {
     metadata: Option<Metadata>,
     /// As in OpenAI's Responses API.
     truncation: Option<String>,
+    /// As in Ollama's API.
+    truncate: Option<bool>,
     // These are only read to refuse them.
     #[schemars(skip)]
     mcp_servers: Option<Vec<IgnoredAny>>,
@@ -144,7 +146,10 @@ impl Body {
             top_k: self.top_k,
             stop_strings,
             stream: self.stream.unwrap_or(false),
-            overflow: input::PromptOverflowPolicy::parse(self.truncation.as_deref())?,
+            overflow: input::PromptOverflowPolicy::parse(
+                self.truncation.as_deref(),
+                self.truncate,
+            )?,
             schema_field: "input_schema",
             ..GenerationOptions::default()
         };

@@ -26,6 +26,8 @@ pub struct Body {
     format: Option<Box<RawValue>>,
     think: Option<Box<RawValue>>,
     truncate: Option<bool>,
+    /// As in OpenAI's Responses API.
+    truncation: Option<String>,
     logprobs: Option<bool>,
     top_logprobs: Option<u8>,
     // The fields of `/api/chat`.
@@ -166,7 +168,7 @@ impl Body {
     fn read_options(&mut self) -> Result<GenerationOptions, Error> {
         let mut options = GenerationOptions {
             stream: self.stream.unwrap_or(true),
-            overflow: PromptOverflowPolicy::from_switch(self.truncate),
+            overflow: PromptOverflowPolicy::parse(self.truncation.as_deref(), self.truncate)?,
             grammar: self.read_format()?,
             format_field: Some("format"),
             logprobs: self.read_logprobs()?,

@@ -72,6 +72,8 @@ pub struct Parameters<M = IgnoredAny, P = IgnoredAny> {
     truncation_side: Option<String>,
     /// As in the Responses API.
     truncation: Option<String>,
+    /// As in Ollama's API.
+    truncate: Option<bool>,
     min_p: Option<f64>,
     repetition_penalty: Option<f64>,
     /// The name of `repetition_penalty` in llama.cpp, and how many of the last tokens it applies to.
@@ -264,10 +266,13 @@ impl<M, P> Parameters<M, P> {
                 self.top_logprobs,
             )?,
             truncation: parse_truncation(self.truncate_prompt_tokens, self.truncation_side)?,
-            overflow: match (self.truncation.as_deref(), self.truncate_prompt_tokens) {
+            overflow: match PromptOverflowPolicy::parse(self.truncation.as_deref(), self.truncate)?
+            {
                 // The client has chosen how to cut, so an operator's setting does not apply.
-                (None, Some(_)) => PromptOverflowPolicy::Refuse,
-                (truncation, _) => PromptOverflowPolicy::parse(truncation)?,
+                PromptOverflowPolicy::Unspecified if self.truncate_prompt_tokens.is_some() => {
+                    PromptOverflowPolicy::Refuse
+                }
+                policy => policy,
             },
             pixel_limits: self
                 .mm_processor_kwargs

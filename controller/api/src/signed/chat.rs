@@ -127,7 +127,7 @@ impl ApiDialect for SignedChatDialect {
             seed: fields.seed,
             user: fields.user.and_then(EndUserFieldValue::name_hash),
             stop_strings,
-            overflow: PromptOverflowPolicy::parse(fields.truncation.as_deref())?,
+            overflow: PromptOverflowPolicy::parse(fields.truncation.as_deref(), None)?,
             attachments,
             stream: fields.stream.unwrap_or(false),
             store: parse_storage(fields.context_id, fields.store)?,

@@ -7,7 +7,7 @@ const WORD_LIST_SEPARATORS: [char; 8] = ['\t', ',', '，', '、', ';', '；', '|
 const FILTER_ACTION_KEYWORDS: [&str; 5] = ["block", "refuse", "mask", "pseudonymize", "flag"];
 /// After a comma, these end one name.
 const NAME_SUFFIXES: [&str; 7] = ["Inc", "Ltd", "LLC", "LLP", "Corp", "Jr", "Sr"];
-const CONJUNCTIONS: [&str; 3] = [" and ", " or ", " & "];
+const CONJUNCTIONS: [&str; 5] = [" and ", " or ", " And ", " Or ", " & "];
 const PII_KIND_NAMES: [&str; 4] = ["id-number", "bank-card", "mobile-number", "email-address"];
 
 #[derive(Default)]
@@ -114,6 +114,7 @@ pub fn is_ambiguous(term: &str) -> bool {
             Some('-' | '–' | '—') => before.ends_with(' ') || rest.starts_with("——"),
             Some(',') if NAME_SUFFIXES.contains(&rest[1..].trim_matches([' ', '.'])) => false,
             Some(' ') if joins_names(before, rest) => true,
+            Some(' ') if rest.starts_with(" OR ") || rest.starts_with(" AND ") => true,
             Some(',' | ':') => after.next() == Some(' ') || before.ends_with(is_chinese),
             Some(' ' | '\u{a0}' | '\u{3000}' | '/' | '／' | '\\' | '。') => {
                 let is_beside_chinese =
@@ -162,9 +163,38 @@ pub fn looks_like_regex(text: &str) -> bool {
             .any(|mark| text.contains(mark))
 }
 
+/// Whether a term has a wildcard, as in `secret*`, `colou?r` or `%secret%`. `C*`, `*ST` and a question have none.
+pub fn has_wildcard(term: &str) -> bool {
+    let is_one_word = !term.contains(char::is_whitespace);
+    let letter_count = term.chars().filter(|c| c.is_alphanumeric()).count();
+    unquoted_positions(term).any(|at| {
+        let (before, rest) = term.split_at(at);
+        match rest.as_bytes()[0] {
+            // Stock exchanges mark the names of companies with `*ST`.
+            b'*' if rest.starts_with("*ST") => false,
+            b'*' => letter_count > 1 && !(has_letters(before) && has_letters(rest)),
+            // The query of a URL.
+            b'?' if rest.contains('=') => false,
+            b'?' => {
+                rest[1..].starts_with(char::is_alphanumeric) || is_one_word && before.ends_with('s')
+            }
+            b'%' => at == 0 && term.ends_with('%'),
+            _ => false,
+        }
+    })
+}
+
+/// Also in the spellings of programs, such as `mobile_number` or `mobileNumber`.
 pub fn names_pii_kinds(term: &str) -> bool {
-    term.split_whitespace()
-        .all(|word| PII_KIND_NAMES.contains(&word))
+    fn letters(word: &str) -> impl Iterator<Item = u8> {
+        let bytes = word.bytes().filter(|byte| !b"-_".contains(byte));
+        bytes.map(|byte| byte.to_ascii_lowercase())
+    }
+    term.split_whitespace().all(|word| {
+        PII_KIND_NAMES
+            .iter()
+            .any(|kind| letters(kind).eq(letters(word)))
+    })
 }
 
 fn parse_heading(text: &str) -> Option<String> {

@@ -58,6 +58,8 @@ fn a_doubtful_line_is_named_and_refused_until_it_has_quotes() {
     for term in [
         "Ann Lee, Bob Ray",
         "Ann Lee and Bob Ray",
+        "Ann Lee OR Bob Ray",
+        "merger OR takeover",
         "Room #5",
         "2.merger",
         "2 merger",
@@ -121,10 +123,29 @@ fn a_pattern_or_a_misplaced_kind_of_number_is_named() {
         "^abc$",
         "(buy|sell) now",
         "%{MOBILE}",
+        "secret*",
+        "*@example.com",
+        "内幕*",
+        "colou?r",
+        "mergers?",
+        "%secret%",
     ] {
         assert_eq!(last(term), "line 2: this looks like a regular expression");
     }
-    assert!(last("bank-card id-number").contains("below the heading"));
+    for term in ["bank-card id-number", "mobile_number", "emailAddress"] {
+        assert!(last(term).contains("below the heading"), "{term}");
+    }
+    for term in [
+        "C*",
+        "*ST康美",
+        "who knows?",
+        "a.example/?q=1",
+        "5%",
+        "\"secret*\"",
+    ] {
+        let doubts = normalize(&format!("[a] mask\n{term}")).check_doubts();
+        assert!(doubts.is_ok(), "{term}");
+    }
 }
 
 #[test]

@@ -60,22 +60,23 @@ impl AsciiFoldedText {
         anchor.position + (offset - anchor.offset)
     }
 
+    /// Where some offsets are in the whole text, without the invisible characters before and after them.
+    pub fn source_span(&self, offsets: Range<usize>) -> Range<usize> {
+        let first = self
+            .anchors
+            .partition_point(|anchor| anchor.offset < offsets.end);
+        let end = match self.anchors.get(first) {
+            Some(anchor) if anchor.offset == offsets.end => anchor.position,
+            _ => self.source_position(offsets.end),
+        };
+        self.source_position(offsets.start)..end
+    }
+
     /// Where the letters and digits among some offsets are in the whole text.
     pub fn letter_spans(&self, offsets: Range<usize>) -> Vec<Range<usize>> {
-        let source_span = |offset: usize| {
-            let start = self.source_position(offset);
-            let after = self
-                .anchors
-                .partition_point(|anchor| anchor.offset <= offset);
-            let change = self
-                .anchors
-                .get(after)
-                .filter(|anchor| anchor.offset == offset + 1);
-            start..change.map_or(start + 1, |anchor| anchor.position)
-        };
         offsets
             .filter(|offset| self.bytes[*offset].is_ascii_alphanumeric())
-            .map(source_span)
+            .map(|offset| self.source_span(offset..offset + 1))
             .collect()
     }
 

@@ -122,6 +122,27 @@ fn values_never_leave_and_come_back_however_the_stream_is_cut() {
 }
 
 #[test]
+fn markup_around_a_value_and_patterns_within_it_come_back() {
+    let list = personal("pseudonymize");
+    for text in [
+        r#"echo -e "\033[31mann@example.com\033[0m ok""#,
+        "\x1b[1m13812345678\x1b[0m\x1b[K",
+        "[1mAnn Lee[0m [1m13812345678[0m",
+        "13812345678\u{200b} ok",
+        "^138[- ]?1234[- ]?5678$",
+        "ann[.]lee@example[.]com",
+    ] {
+        let mut table = PseudonymTable::new(1);
+        let sent = prompt(&list, text, Some(&mut table));
+        assert!(
+            !sent.contains("5678") && !sent.contains("example"),
+            "{sent}"
+        );
+        assert_eq!(table.restore(&sent, TextSyntax::Plain), text);
+    }
+}
+
+#[test]
 fn only_issued_placeholders_are_put_back_and_json_stays_valid() {
     let mut table = PseudonymTable::new(0);
     let text = r#"{"ann":"lee","a":1.3800138E10,"b":"138 0013 8000"}"#;

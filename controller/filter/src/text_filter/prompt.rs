@@ -185,9 +185,10 @@ fn number_placeholder_edit(text: &str, pii: &PiiMatch, table: &mut PseudonymTabl
     let span = pii.span.clone();
     let source = &text[span.clone()];
     let decoded = decode_all(source);
-    // Line breaks, boxes and exponents are of no use to a tool.
+    // Line breaks, boxes and exponents are of no use to a tool. A pattern such as `[- ]?` is, if it can come back whole.
+    let keeps_patterns = !source.contains(|c: char| c == '\\' || c.is_control());
     let is_layout = |c: char| {
-        c.is_control()
+        c.is_control() && !(keeps_patterns && c == escape::PATTERN_GAP)
             || "\"\\\u{fffd}".contains(c)
             || pii.kind != PiiKind::Email && "eE".contains(c)
     };

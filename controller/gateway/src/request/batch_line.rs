@@ -3,12 +3,11 @@
 
 use axum::body::Body;
 use axum::http::Response;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use izar_common::id::TurnId;
 use izar_inference::admit::NewOrExistingTurn;
 use izar_inference::error::Error;
-use izar_services::batches::{BatchLineAttempt, BatchLineHandler};
+use izar_services::batches::{BatchLineAnswer, BatchLineAttempt, BatchLineHandler};
 use izar_state::access::policy::ApiOperationScope;
 
 use super::{
@@ -16,6 +15,7 @@ use super::{
 };
 use crate::Gateway;
 use crate::dialect::ApiDialect;
+use crate::headers::OMITTED_REQUEST_PARTS_HEADER;
 use crate::middleware::REQUEST_ID_HEADER;
 
 /// Answers the lines of a batch that generate text.
@@ -44,7 +44,7 @@ impl BatchLineHandler for GenerationBatchLineHandler {
         false
     }
 
-    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>> {
+    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<BatchLineAnswer, Error>> {
         Box::pin(answer_text(&self.gateway, self.dialect, line))
     }
 }
@@ -62,7 +62,7 @@ impl BatchLineHandler for EmbedRerankBatchLineHandler {
         true
     }
 
-    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<(TurnId, Bytes), Error>> {
+    fn answer(&self, line: BatchLineAttempt) -> BoxFuture<'_, Result<BatchLineAnswer, Error>> {
         Box::pin(answer_vectors(&self.gateway, self.parse, line))
     }
 }
@@ -71,7 +71,7 @@ async fn answer_text(
     gateway: &Gateway,
     dialect: &'static dyn ApiDialect,
     line: BatchLineAttempt,
-) -> Result<(TurnId, Bytes), Error> {
+) -> Result<BatchLineAnswer, Error> {
     let BatchLineAttempt {
         ctx,
         mut caller,
@@ -108,14 +108,14 @@ async fn answer_text(
     };
     let response =
         admit_and_respond(gateway, envelope, request, turn_kind, Some(intake_permit)).await?;
-    Ok(into_turn_and_body(response, ctx.turn_id).await)
+    Ok(into_line_answer(response, ctx.turn_id).await)
 }
 
 async fn answer_vectors(
     gateway: &Gateway,
     parse: vectors::EmbedOrRerankParser,
     line: BatchLineAttempt,
-) -> Result<(TurnId, Bytes), Error> {
+) -> Result<BatchLineAnswer, Error> {
     let BatchLineAttempt {
         ctx,
         caller,
@@ -134,15 +134,21 @@ async fn answer_vectors(
         earlier_turn,
     )
     .await?;
-    Ok(into_turn_and_body(response, ctx.turn_id).await)
+    Ok(into_line_answer(response, ctx.turn_id).await)
 }
 
-/// Returns the turn that a response names, or else `default_turn`, and the response's body.
-async fn into_turn_and_body(response: Response<Body>, default_turn: TurnId) -> (TurnId, Bytes) {
+/// `default_turn` counts if the response names none.
+async fn into_line_answer(response: Response<Body>, default_turn: TurnId) -> BatchLineAnswer {
     let request_id = response.headers().get(REQUEST_ID_HEADER);
     let turn = request_id
         .and_then(|id| id.to_str().ok()?.parse().ok())
         .unwrap_or(default_turn);
-    let answer = axum::body::to_bytes(response.into_body(), usize::MAX).await;
-    (turn, answer.expect("a whole answer is already in memory"))
+    let omitted = response.headers().get(OMITTED_REQUEST_PARTS_HEADER);
+    let omitted = omitted.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
+    BatchLineAnswer {
+        turn,
+        body: body.expect("a whole answer is already in memory"),
+        omitted,
+    }
 }

@@ -16,6 +16,7 @@ use izar_inference::auth::ApiCaller;
 use izar_inference::contexts::StoredAnswerParts;
 use izar_inference::cursor::StreamCursor;
 use izar_inference::error::Error;
+use izar_inference::gate::GatedTextPurpose;
 use izar_inference::generation::StreamEventContent;
 use izar_inference::memory::{self, MemoryReservation};
 use izar_inference::output::{
@@ -23,6 +24,7 @@ use izar_inference::output::{
     UnansweredBackgroundStatus,
 };
 use izar_services::background::{BackgroundTurnStatus, MIN_BACKGROUND_RESPONSE_POLL_INTERVAL};
+use izar_state::access::policy::ApiOperationScope;
 use izar_state::conversations::background::{BackgroundRequest, BackgroundRequestStopReason};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -151,9 +153,21 @@ impl StoredTurnReader {
             match self.load_for_status(&status).await {
                 // It was finished or erased meanwhile.
                 Err(Error::StorageUnreadable) if self.status() != Some(status) => {}
-                result => return result,
+                result => return self.mask_echo(result?).await,
             }
         }
+    }
+
+    /// Only a key that may open originals reads a request's instructions as they were sent.
+    async fn mask_echo(&self, mut loaded: LoadedTurn) -> Result<LoadedTurn, Error> {
+        if !self.caller.is_allowed(ApiOperationScope::Documents) {
+            let inference = &self.gateway.inference;
+            let gate =
+                inference.content_gate(&self.caller, self.turn, None, GatedTextPurpose::StoredEcho);
+            gate.await?
+                .mask_echoed_fields(&mut loaded.metadata.echoed_fields)?;
+        }
+        Ok(loaded)
     }
 
     async fn load_for_status(&self, status: &BackgroundTurnStatus) -> Result<LoadedTurn, Error> {
@@ -319,6 +333,10 @@ impl DedupEventSink {
 struct ReplayableEventWriter(Box<dyn StreamEventWriter>);
 
 impl StreamEventWriter for ReplayableEventWriter {
+    fn keeps_answer(&self) -> bool {
+        self.0.keeps_answer()
+    }
+
     fn begin_choice(&mut self, choice: u32, out: &mut BytesMut) {
         self.0.begin_choice(choice, out);
     }

@@ -421,7 +421,7 @@ async fn fit_to_context(
     memory: &MemoryReservation,
 ) -> Result<(Conversation, usize), Error> {
     let past = &history.past[..];
-    let max_prompt_tokens = trim::prompt_token_limit(model, request);
+    let max_prompt_tokens = trim::prompt_token_limit(model, &request.options);
     let system_policy = match request.options.store {
         Some(ConversationTarget::Branch { .. } | ConversationTarget::Conversation(_)) => {
             SystemMessageRetention::All

@@ -68,18 +68,10 @@ pub async fn tokenize_prompt(
     };
     let field = request.prompt_field;
     let key_id = &request.caller.key.id;
-    let token_ids = tokenize(
-        inference,
-        model,
-        &source,
-        field,
-        max_prompt_tokens,
-        key_id,
-        memory,
-    )
-    .await?;
+    let token_ids = tokenize(inference, model, &source, field, max_prompt_tokens, key_id).await?;
     let untruncated_len = token_ids.len();
-    let token_ids = truncate(token_ids, truncation, model.context_len);
+    let fitting_tokens = trim::prompt_token_limit(model, &request.options);
+    let token_ids = truncate(token_ids, truncation, fitting_tokens);
     if token_ids.len() < untruncated_len && !images.is_empty() {
         let detail = "it would cut a prompt that has images";
         return Err(Error::unsupported("truncate_prompt_tokens", detail));
@@ -150,7 +142,7 @@ mod tests {
                 max_tokens,
                 keeps_beginning,
             };
-            truncate(vec![1, 2, 3, 4, 5], Some(truncation), 4)
+            truncate(vec![1, 2, 3, 4, 5], Some(truncation), 3)
         };
         assert_eq!(kept(Some(2), false), [4, 5]);
         assert_eq!(kept(Some(2), true), [1, 2]);

@@ -1,4 +1,4 @@
-//! Limits an answer to the unused tokens of a daily quota, if the client has set no limit.
+//! Limits an answer to the unused tokens of a quota, if the client has set no limit.
 //!
 //! Such a request would reserve the rest of the context, which a small quota never has. Reservations never lower the
 //! limit: `answer::quota_wait` waits for them, and then asks again, because they may have been used meanwhile.
@@ -8,6 +8,8 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use izar_common::chat::TokenUsage;
+use izar_state::turns::balances::QuotaUnit;
 
 use super::{AdmittedRequest, NewOrExistingTurn};
 use crate::InferenceService;
@@ -24,7 +26,7 @@ pub struct QuotaLimit {
     current: Arc<AtomicU32>,
 }
 
-/// The tokens that a request would reserve from a daily quota.
+/// The tokens that a request would reserve from a quota.
 pub struct QuotaTokenDemand {
     pub prompt_tokens: u64,
     pub choice_count: u32,
@@ -131,30 +133,41 @@ impl AdmittedRequest {
     }
 
     /// Checks that an answer which has reached its limit may be delivered. If a quota has lowered that limit, the quota
-    /// must be used up, and a client must be there to see that the answer is short.
-    pub(crate) fn check_shortened(&self, inference: &InferenceService) -> Result<(), Error> {
+    /// must be used up by the turn's real `usage`, and a client must be there to see that the answer is short.
+    pub(crate) fn check_shortened(
+        &self,
+        inference: &InferenceService,
+        usage: TokenUsage,
+    ) -> Result<(), Error> {
         let quota_limit = self.delivery.quota_limit.as_ref();
         if !quota_limit.is_some_and(QuotaLimit::is_lowered) || self.must_repeat_exactly() {
             return Ok(());
         }
-        let (today, retry_after_s) = inference.quotas.today(&self.caller);
-        let unused = inference.raft.state().read(|state| {
+        let today = inference.quotas.today(&self.caller);
+        let tightest = inference.raft.state().read(|state| {
             let turn = state.turn(&self.ctx.turn_id);
             let day = turn.map_or(today.day, |turn| turn.opening.admission_terms.day);
-            state.unused_tokens(&self.caller.key.id, day)
+            state.tightest_token_quota(&self.caller.key.id, day)
         });
-        let one_token_more = self.reserved_tokens() + u64::from(self.job_spec.choice_count);
-        if self.ctx.accepts_short_answer && unused.is_none_or(|unused| unused < one_token_more) {
+        let used_tokens = u64::from(usage.prompt_tokens) + u64::from(usage.completion_tokens);
+        let one_token_more = used_tokens + u64::from(self.job_spec.choice_count);
+        let is_used_up = tightest.is_none_or(|quota| quota.unused_tokens() < one_token_more);
+        if self.ctx.accepts_short_answer && is_used_up {
             return Ok(());
         }
-        let reason = format!(
-            "the answer needs more than the {} tokens that today's quota could reserve for it",
+        let mut reason = format!(
+            "the answer needs more than the {} tokens that its quota could reserve for it",
             self.job_spec.sampling.max_tokens
         );
-        Err(Error::QuotaExhausted {
-            reason,
-            retry_after_s,
-        })
+        if usage.prompt_tokens < self.prompt_tokens() {
+            reason += &format!(
+                ", because the prompt for a provider reserves {} by its bytes, although it had {}",
+                self.prompt_tokens(),
+                usage.prompt_tokens
+            );
+        }
+        let unit = tightest.map_or(QuotaUnit::Tokens, |quota| quota.unit);
+        Err(inference.quotas.exhausted_error(&self.caller, unit, reason))
     }
 }
 

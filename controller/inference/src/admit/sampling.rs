@@ -6,7 +6,7 @@ use izar_text::answer_parser::AnswerParser;
 use super::prompt::TokenizedPrompt;
 use super::quota_limit::{QuotaLimit, QuotaTokenDemand};
 use super::tokenize::truncate;
-use super::{PromptAwaitingAdmission, grammars, word_tokens};
+use super::{PromptAwaitingAdmission, grammars, trim, word_tokens};
 use crate::InferenceService;
 use crate::error::Error;
 use crate::input::{GenerationOptions, Prompt, ReasoningPlacement};
@@ -22,7 +22,7 @@ pub struct SamplingAndParsingPlan {
     pub answer_parser: Option<AnswerParser>,
 }
 
-/// Checks the request's options against its model and quotas, and reserves `memory` for the answer.
+/// Checks the request's options against its model and quotas, and reserves `memory` for its prompt.
 pub async fn plan_generation(
     inference: &InferenceService,
     model: &ResolvedModel,
@@ -49,7 +49,7 @@ pub async fn plan_generation(
         max_tokens,
     };
     let quota_limit = QuotaLimit::for_turn(inference, caller, turn_kind, options, demand).await;
-    memory.grow(max_turn_bytes(prompt_tokens, max_tokens, options))?;
+    reserve_for_turn(memory, prompt_tokens, max_tokens, options)?;
 
     let max_biased_token = options.logit_bias.last().map(|(token, _)| *token);
     check_in_vocabulary(model, "logit_bias", max_biased_token)?;
@@ -97,7 +97,7 @@ pub(crate) fn fit_tokens_to_context(
     *tokens = truncate(
         std::mem::take(tokens),
         options.truncation,
-        model.context_len,
+        trim::prompt_token_limit(model, options),
     );
     resolve_max_tokens(model.context_len, tokens.len(), None).map(drop)
 }
@@ -124,19 +124,30 @@ fn resolve_max_tokens(
     Ok(u32::try_from(requested_or_remaining).map_or(remaining, |tokens| tokens.min(remaining)))
 }
 
-/// An upper bound on the memory that a turn needs for its prompt and all its choices.
-fn max_turn_bytes(prompt_tokens: usize, max_tokens: u32, options: &GenerationOptions) -> usize {
-    let bytes_per_token = if options.logprobs.is_some() {
-        memory::MEMORY_BYTES_PER_LOGPROBS_TOKEN
-    } else {
-        memory::MEMORY_BYTES_PER_ANSWER_TOKEN
+/// Reserves what a turn needs before its first token; its answer reserves the rest as it grows. Refuses a length that the
+/// client has asked for, and for which there could never be memory.
+fn reserve_for_turn(
+    memory: &mut MemoryReservation,
+    prompt_tokens: usize,
+    max_tokens: u32,
+    options: &GenerationOptions,
+) -> Result<(), Error> {
+    let bytes_per_position = |is_kept| {
+        memory::answer_bytes_per_token(is_kept, options.logprobs.is_some())
+            * options.choice_count as usize
     };
-    // An echoed prompt counts as a part of the answer.
     let echoed_tokens = if options.echo { prompt_tokens } else { 0 };
-    let output_tokens = (echoed_tokens + max_tokens as usize) * options.choice_count as usize;
-    memory::TURN_OVERHEAD_BYTES
-        + memory::MEMORY_BYTES_PER_PROMPT_TOKEN * prompt_tokens
-        + bytes_per_token * output_tokens
+    memory.grow(
+        memory::TURN_OVERHEAD_BYTES
+            + memory::MEMORY_BYTES_PER_PROMPT_TOKEN * prompt_tokens
+            + bytes_per_position(true) * echoed_tokens,
+    )?;
+    let requested_tokens = match options.max_tokens {
+        Some(_) => max_tokens,
+        None => options.min_tokens,
+    };
+    let answer_bytes = bytes_per_position(!options.stream) * requested_tokens as usize;
+    Ok(memory.new_for_same_key().check_could_grow(answer_bytes)?)
 }
 
 /// Fills in the sampling options that the client left open: the deployment's defaults first, then Izar's.

@@ -76,7 +76,7 @@ pub fn widen_schemas(
             "tools"
         };
         let detail = format!(
-            "this project's word list hides values in the prompt, so schemas are limited to {MAX_WIDENED_FIELDS} numbers and strings with a format; send fewer"
+            "a word list, or a provider without `--real-numbers`, needs values in the prompt hidden, so schemas are limited to {MAX_WIDENED_FIELDS} numbers and strings with a format; send fewer"
         );
         return Err(Error::unsupported(field, &detail));
     }

@@ -9,7 +9,7 @@ use crate::InferenceService;
 use crate::body_size::json_bytes;
 use crate::error::Error;
 use crate::input::{Prompt, PromptTruncationOptions};
-use crate::memory::{self, MemoryReservation};
+use crate::memory;
 use crate::models::ResolvedModel;
 
 /// Prompts up to this size are tokenized in the request's own task, in well under a millisecond.
@@ -29,7 +29,6 @@ pub async fn tokenize(
     field: &'static str,
     max_prompt_tokens: usize,
     key_id: &ApiKeyId,
-    memory: &MemoryReservation,
 ) -> Result<Vec<TokenId>, Error> {
     let bytes = prompt_bytes(prompt);
     if bytes <= MAX_INLINE_TOKENIZE_BYTES {
@@ -38,10 +37,7 @@ pub async fn tokenize(
     // If a prompt is far too long, only its beginning is tokenized.
     let bytes_to_encode = bytes
         .min(izar_text::LENGTH_PROBE_THRESHOLD_BYTES_PER_TOKEN.saturating_mul(max_prompt_tokens));
-    let encoding_memory = (
-        memory.new_for_same_key(),
-        memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes_to_encode,
-    );
+    let encoding_memory = memory::TOKENIZER_BYTES_PER_INPUT_BYTE * bytes_to_encode;
     let model = model.clone();
     let prompt = prompt.clone();
     let encoded = inference
@@ -57,18 +53,18 @@ pub async fn tokenize(
     })
 }
 
-/// Shortens a prompt that is too long, if the client wants that.
+/// Shortens a prompt that is too long, if the client wants that. `fitting_tokens` leave room for the answer.
 pub fn truncate(
     mut prompt: Vec<TokenId>,
     truncation: Option<PromptTruncationOptions>,
-    max_context: u32,
+    fitting_tokens: usize,
 ) -> Vec<TokenId> {
     let Some(truncation) = truncation else {
         return prompt;
     };
     let kept_tokens = truncation
         .max_tokens
-        .unwrap_or(max_context.saturating_sub(1)) as usize;
+        .map_or(fitting_tokens, |tokens| tokens as usize);
     if truncation.keeps_beginning {
         prompt.truncate(kept_tokens)
     } else {

@@ -12,7 +12,7 @@ use izar_hosted::estimate::TokenEstimate;
 use super::PromptAwaitingAdmission;
 use super::tokenize::{chat_bytes, tokenize};
 use crate::error::Error;
-use crate::input::Prompt;
+use crate::input::{GenerationOptions, Prompt};
 use crate::memory::MemoryReservation;
 use crate::models::ResolvedModel;
 use crate::offload::offload_if_large;
@@ -46,9 +46,9 @@ pub async fn trim_to_fit(
 }
 
 /// The most tokens of a prompt that leave room for the answer.
-pub fn prompt_token_limit(model: &ResolvedModel, request: &PromptAwaitingAdmission) -> usize {
+pub fn prompt_token_limit(model: &ResolvedModel, options: &GenerationOptions) -> usize {
     let max_context = u64::from(model.context_len);
-    let answer_tokens = request.options.max_tokens.unwrap_or(max_context / 4);
+    let answer_tokens = options.max_tokens.unwrap_or(max_context / 4).max(1);
     (max_context - answer_tokens.min(max_context / 2)) as usize
 }
 
@@ -61,7 +61,7 @@ pub async fn first_fitting_candidate(
     candidate: impl Fn(usize) -> Conversation + Sync,
     memory: &MemoryReservation,
 ) -> Result<usize, Error> {
-    let max_prompt_tokens = prompt_token_limit(model, request);
+    let max_prompt_tokens = prompt_token_limit(model, &request.options);
     if let Some(hosted_model) = &model.hosted {
         let bytes = chat_bytes(&candidate(0));
         let mut copy_memory = memory.new_for_same_key();
@@ -94,17 +94,7 @@ pub async fn first_fitting_candidate(
         let prompt = Arc::new(Prompt::Chat(candidate(probe)));
         let field = request.prompt_field;
         let key_id = &request.caller.key.id;
-        match tokenize(
-            inference,
-            model,
-            &prompt,
-            field,
-            max_prompt_tokens,
-            key_id,
-            memory,
-        )
-        .await
-        {
+        match tokenize(inference, model, &prompt, field, max_prompt_tokens, key_id).await {
             Ok(tokens) if tokens.len() <= max_prompt_tokens => high = probe,
             Ok(_) | Err(Error::PromptTooLong { .. }) => low = probe + 1,
             Err(error) => return Err(error),

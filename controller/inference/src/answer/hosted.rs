@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use super::client::ClientSink;
 use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::pseudonyms::AnswerPseudonymRestorer;
+use super::wait::while_connected;
 use crate::InferenceService;
 use crate::admit::AdmittedRequest;
 use crate::admit::hosted::{PreparedProviderRequest, check_access};
@@ -29,7 +30,7 @@ use crate::audit_content::AuditedAnswer;
 use crate::contexts::StoredAnswerParts;
 use crate::error::{Error, ProviderFailureClass};
 use crate::generation::{AnswerWordFilter, JobEnd, WorkerEventOutput};
-use crate::memory::{self, MemoryReservation};
+use crate::memory::{self, AnswerMemory};
 use crate::output::{AnswerToolCall, ChoiceEnding};
 use crate::running_turns::RunningTurnHandle;
 
@@ -44,7 +45,9 @@ struct HostedAnswerRelay<'a> {
     word_filter: Option<AnswerWordFilter>,
     answer_audit: AuditedAnswer,
     pieces: StoredAnswerParts,
-    memory: MemoryReservation,
+    memory: AnswerMemory,
+    /// What restoring pseudonyms has added to the received bytes.
+    restored_bytes: usize,
     has_tool_calls: bool,
     received_bytes: usize,
     time_to_first_token: Option<Duration>,
@@ -79,7 +82,8 @@ pub async fn relay_answer(
         word_filter: AnswerWordFilter::for_delivery(&request.delivery),
         answer_audit: AuditedAnswer::new(&request.caller),
         pieces: StoredAnswerParts::default(),
-        memory: request.resources.memory.new_for_same_key(),
+        memory: AnswerMemory::beside(&request.resources.memory),
+        restored_bytes: 0,
         has_tool_calls: false,
         received_bytes: 0,
         time_to_first_token: None,
@@ -251,9 +255,6 @@ impl HostedAnswerRelay<'_> {
                 .report_provider_error(events::Error::TooLarge.into())
                 .into());
         }
-        self.memory
-            .grow(memory::BODY_COPIES_IN_MEMORY * update.bytes)
-            .map_err(Error::from)?;
         if self.time_to_first_token.is_none() {
             self.time_to_first_token = Some(self.request.ctx.arrived_at.elapsed());
             self.hosted_request
@@ -270,10 +271,13 @@ impl HostedAnswerRelay<'_> {
             let before = size(&update.pieces);
             let restored = restorer.restore_pieces(update.pieces, update.finish_reason);
             update.pieces = restored.map_err(|error| self.report_provider_error(error.into()))?;
-            let added = size(&update.pieces).saturating_sub(before);
-            self.memory
-                .grow(memory::BODY_COPIES_IN_MEMORY * added)
-                .map_err(Error::from)?;
+            self.restored_bytes += size(&update.pieces).saturating_sub(before);
+        }
+        let bytes = memory::BODY_COPIES_IN_MEMORY * (self.received_bytes + self.restored_bytes);
+        if !self.memory.try_cover(bytes).map_err(Error::from)? {
+            let covered = self.memory.wait_to_cover(bytes);
+            let covered = while_connected(self.inference, self.request, client, covered);
+            Box::pin(covered).await?.map_err(Error::from)?;
         }
         self.check_constraints(&update).await?;
         let is_filtered = update.finish_reason == Some(events::ProviderFinishReason::Filtered);
@@ -318,7 +322,7 @@ impl HostedAnswerRelay<'_> {
         let truncation = self
             .hosted_request
             .loss_detector
-            .prompt_truncation(reported);
+            .prompt_truncation(reported, self.request.job_spec.sampling.max_tokens);
         truncation.filter(|_| self.hosted_request.model.settings.detect_truncation)
     }
 

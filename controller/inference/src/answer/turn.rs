@@ -19,7 +19,7 @@ use izar_state::turns::TurnOutcome;
 
 use super::client::ClientSink;
 use super::holdback;
-use super::jobs::{first_routing_error, resume_choices, submit_choice};
+use super::jobs::{build_job, crash_watch, first_routing_error, resume_choices};
 use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::pump::pump_tokens;
 use super::quota_wait;
@@ -33,10 +33,6 @@ use crate::running_turns::{self, RunningTurnDetails, RunningTurnHandle};
 use crate::stream_buffer::StreamBufferWriter;
 use crate::trace;
 use crate::{InferenceService, audit_content, guards};
-
-/// Backoff before a job that no worker had capacity for is submitted again. It is long enough for another job to end,
-/// and clients hardly notice it.
-const JOB_NO_CAPACITY_RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The task that drives a request from its admission until its end is recorded.
 pub struct TurnTask {
@@ -150,9 +146,13 @@ impl TurnTask {
             end_recorder,
             ..
         } = self;
+        let agents = &inference.agents;
+        let prepared = agents.prepare(build_job(inference, request, 0, 0));
+        let watch = crash_watch(inference, request);
+        let mut capacity = None;
         let mut submissions = loop {
             let mut submissions: Vec<_> = (0..request.job_spec.choice_count)
-                .map(|choice| submit_choice(inference, request, choice))
+                .map(|choice| agents.submit_prepared(&prepared, choice, &[], watch))
                 .map(|submitted| future::maybe_done(Box::pin(submitted)))
                 .collect();
             let Some(routing_error) = first_routing_error(&mut submissions).await else {
@@ -183,8 +183,10 @@ impl TurnTask {
             }
             // Another controller was faster and filled the worker, or a request that is suspected of crashing workers
             // waits for a second replica. This request keeps its queue position and tries again before later ones.
+            let capacity =
+                capacity.get_or_insert_with(|| agents.watch_capacity(request.deployment()));
             tokio::select! {
-                () = tokio::time::sleep(JOB_NO_CAPACITY_RETRY_BACKOFF) => {}
+                () = capacity.changed(request.ctx.urgency.deadline) => {}
                 () = client.disconnected() => return Err(PendingTurnOutcome::Cancelled),
                 () = inference.abort.cancelled() => return Err(Error::ShuttingDown.into()),
             }
@@ -332,7 +334,7 @@ impl TurnTask {
             overall_finish: FinishReason::Length,
             ..
         } = pending_outcome
-            && let Err(error) = self.request.check_shortened(&self.inference)
+            && let Err(error) = self.request.check_shortened(&self.inference, totals.usage)
         {
             pending_outcome = error.into();
         }

@@ -7,8 +7,8 @@ mod found_values;
 
 use izar_common::id::TurnId;
 use izar_state::filter::{
-    FilterDirection, FilterFindings, FoundValues, MaskLabeler, PseudonymTable, TextFilter,
-    TextSyntax, check_escape_depth,
+    FilterDirection, FilterFindings, FoundValues, MaskLabeler, PROVIDER_CATEGORY_NAME,
+    PseudonymTable, TextFilter, TextSyntax, check_escape_depth,
 };
 
 use super::walk::{
@@ -251,7 +251,7 @@ impl PromptMasker {
         position: RequestTextDescriptor<'_>,
         text: &str,
     ) -> Result<WordListMaskOutcome, Error> {
-        if !is_exact(position.form) {
+        if !is_exact(position.form) || self.is_harmless_bound(position, text) {
             return Ok(WordListMaskOutcome::Unchanged);
         }
         let outcome = self.mask_text(position, text);
@@ -269,9 +269,54 @@ impl PromptMasker {
             // No answer has to repeat the name in an earlier call.
             return Ok(WordListMaskOutcome::Stopped);
         }
-        let detail = "it has a name or a value that this project's word list hides, so it cannot go to a hosted model";
-        Err(Error::unsupported(position.field, detail))
+        Err(Error::unsupported(
+            position.field,
+            &self.exact_value_refusal(),
+        ))
     }
+
+    /// Whether a schema's number is round, and only the default placeholders could mistake it for a personal one.
+    fn is_harmless_bound(&self, position: RequestTextDescriptor<'_>, text: &str) -> bool {
+        if position.form != MaskingTextKind::ExactNumber || !is_round_number(text) {
+            return false;
+        }
+        let list = &self.word_list_check.list;
+        let mut findings = FilterFindings::default();
+        TextFilter::new(list.clone(), FilterDirection::Input, TextSyntax::Plain).check_prompt(
+            text,
+            &self.labeler,
+            Some(&mut new_pseudonym_table()),
+            &mut FoundValues::default(),
+            &mut findings,
+        );
+        let hits = findings.hits(list);
+        hits.iter()
+            .all(|hit| hit.category == PROVIDER_CATEGORY_NAME)
+    }
+
+    /// Says why an exact value cannot go to a provider.
+    fn exact_value_refusal(&self) -> String {
+        const BY_LIST: &str = "contains something that this project's word list hides";
+        const BY_DEFAULT: &str = "looks like a personal number, which a provider gets only if it is allowed with `--real-numbers`";
+        let cause = match (self.word_list_check.version, self.location.hides_numbers()) {
+            (None, _) => BY_DEFAULT.to_owned(),
+            (Some(_), false) => BY_LIST.to_owned(),
+            (Some(_), true) => format!("{BY_LIST}, or {BY_DEFAULT}"),
+        };
+        format!(
+            "it cannot go to a hosted model, because a name or a value in it, such as a `maximum` or an `enum`, {cause}"
+        )
+    }
+}
+
+/// Whether a number counts whole mebibytes or billions, or is one short of that, as bounds do. Of personal numbers,
+/// about two in a million do.
+fn is_round_number(text: &str) -> bool {
+    let digits = text.trim_start_matches('-').trim_end_matches(".0");
+    digits.parse::<u128>().is_ok_and(|number| {
+        let is_round = |unit| number % unit == 0 || number % unit == unit - 1;
+        is_round(1 << 20) || is_round(1_000_000_000)
+    })
 }
 
 impl WordListMaskOutcome {

@@ -114,7 +114,7 @@ impl RequestContentGate {
         Ok(())
     }
 
-    fn mask_quotation(&self, text: &str) -> String {
+    pub(super) fn mask_quotation(&self, text: &str) -> String {
         self.mask_unless_stopped(text)
             .unwrap_or_else(|| "*".to_owned())
     }

@@ -15,6 +15,8 @@ pub enum GatedTextPurpose {
     Indexing,
     /// The passages that a direct search returns.
     SearchResults,
+    /// What a stored response repeats from its request. The guard has seen it then.
+    StoredEcho,
     /// The hint for a transcription.
     Transcription,
     Training,
@@ -84,7 +86,7 @@ impl GatedTextPurpose {
                 GuardCheckScope::Off,
                 ModelLocation::Local,
             ),
-            Self::Training => (
+            Self::Training | Self::StoredEcho => (
                 WordListEnforcementMode::Enforced,
                 GuardCheckScope::Off,
                 ModelLocation::Local,

@@ -22,10 +22,10 @@ use izar_state::access::nonces::{MAX_SIGNATURE_SKEW_MS, RequestNonce};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::BatchLineAttempt;
 use super::job::RunningBatch;
 use super::labels::{BatchResultEntry, BatchStopReason, BatchTokenUsage};
 use super::parser::BatchInputRequest;
+use super::{BatchLineAnswer, BatchLineAttempt};
 
 /// How often an answer may be interrupted. The request itself may be what makes workers fail, and a provider may bill
 /// every attempt.
@@ -47,7 +47,7 @@ const MAX_BATCH_TURN_REPLAYS: usize = 30;
 const MAX_INLINE_BATCH_PARSE_BYTES: usize = 64 << 10;
 
 /// The most bytes that the JSON envelope of an output line adds to an answer.
-pub const MAX_BATCH_OUTPUT_ENVELOPE_BYTES: usize = 4 << 10;
+pub const MAX_BATCH_OUTPUT_ENVELOPE_BYTES: usize = 6 << 10;
 
 /// A line of the output file or of the error file.
 pub struct BatchOutputLine {
@@ -78,8 +78,9 @@ pub async fn run_with_retries(
         let turn = turn_id(batch.item.id, request.index, wall_ms());
         let nonce = line_nonce(batch, request.index, nonce_round);
         let error = match Box::pin(attempt(batch, &body, turn, nonce, earlier_turn)).await {
-            Ok((turn, answer)) => {
-                return build_output_line(batch, request, envelope_memory, turn, Ok(answer)).await;
+            Ok(answer) => {
+                return build_output_line(batch, request, envelope_memory, answer.turn, Ok(answer))
+                    .await;
             }
             Err(error) => error,
         };
@@ -255,14 +256,14 @@ fn turn_id(batch: ItemId, index: u16, now_ms: u64) -> TurnId {
     TurnId(u128::from(now_ms) << 80 | u128::from(index) << 64 | u128::from(seed))
 }
 
-/// Makes one attempt. Returns the answer, and the turn that gave it: `turn_id` or `earlier_turn`.
+/// Makes one attempt. The answer is that of `turn_id` or `earlier_turn`.
 async fn attempt(
     batch: &RunningBatch,
     body: &Bytes,
     turn_id: TurnId,
     nonce: RequestNonce,
     earlier_turn: Option<TurnId>,
-) -> Result<(TurnId, Bytes), Error> {
+) -> Result<BatchLineAnswer, Error> {
     let RunningBatch { service, spec, .. } = batch;
     // A leader may have been cut off for longer than its successor's nonces are remembered.
     service.raft.read_index().await?;
@@ -304,13 +305,14 @@ async fn build_output_line(
     request: BatchInputRequest,
     envelope_memory: MemoryReservation,
     turn: TurnId,
-    result: Result<Bytes, Error>,
+    result: Result<BatchLineAnswer, Error>,
 ) -> Result<BatchOutputLine, Error> {
-    let (status, mut answer) = match result {
-        Ok(answer) => (200, answer),
+    let (status, mut answer, omitted) = match result {
+        Ok(answer) => (200, answer.body, answer.omitted),
         Err(error) => (
             error.http_spec().status,
             (batch.service.endpoints.write_error)(&error).into(),
+            None,
         ),
     };
     let is_long = answer.len() > MAX_INLINE_BATCH_PARSE_BYTES;
@@ -339,8 +341,9 @@ async fn build_output_line(
             Err(error) => return Err(error),
         }
     }
+    let omitted = omitted.map_or_else(String::new, |text| format!(r#""omitted":{},"#, json!(text)));
     let head = format!(
-        r#"{{"id":"{}","custom_id":{},"response":{{"status_code":{status},"request_id":"{turn}","body":"#,
+        r#"{{"id":"{}","custom_id":{},"response":{{"status_code":{status},"request_id":"{turn}",{omitted}"body":"#,
         result_id(batch, &request),
         json!(request.custom_id),
     );

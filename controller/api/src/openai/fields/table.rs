@@ -13,6 +13,9 @@ const ACCEPTS_ONLY_NULL: &[NeutralValue] = &[];
 /// Accepts the values that turn a feature off: false, zero or empty.
 const ACCEPTS_OFF_VALUES: &[NeutralValue] = &[False, Number(0.0), Empty];
 
+/// Ignoring a search's option would widen the search, or leave it out.
+const MISPLACED_SEARCH_OPTION: &str = "put a search's options inside `file_search`";
+
 /// The fields of a request. All tables must be sorted by name, because fields are found by binary
 /// search.
 pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
@@ -59,6 +62,8 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
     supported("enable_thinking"),
     ignored("extra_key"),
     supported("file_search"),
+    refused("filter", ACCEPTS_OFF_VALUES, MISPLACED_SEARCH_OPTION),
+    refused("filters", ACCEPTS_OFF_VALUES, MISPLACED_SEARCH_OPTION),
     supported("frequency_penalty"),
     refused(
         "function_call",
@@ -91,6 +96,11 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
     refused("lora_path", ACCEPTS_OFF_VALUES, ""),
     supported("max_completion_tokens"),
     ignored("max_dynamic_patch"),
+    refused(
+        "max_num_results",
+        ACCEPTS_OFF_VALUES,
+        MISPLACED_SEARCH_OPTION,
+    ),
     supported("max_tokens"),
     ignored("media_io_kwargs"),
     nested("messages", MESSAGE_FIELD_RULES),
@@ -133,6 +143,11 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
         "prompt_logprobs",
         ACCEPTS_ONLY_NULL,
         "for completions, use `echo` with `logprobs`",
+    ),
+    refused(
+        "ranking_options",
+        ACCEPTS_OFF_VALUES,
+        MISPLACED_SEARCH_OPTION,
     ),
     supported("reasoning"),
     supported("reasoning_effort"),
@@ -208,6 +223,7 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
     supported("top_logprobs"),
     refused("top_n_sigma", &[Number(-1.0), Number(0.0)], ""),
     supported("top_p"),
+    supported("truncate"),
     supported("truncate_prompt_tokens"),
     supported("truncation"),
     supported("truncation_side"),
@@ -216,6 +232,11 @@ pub const REQUEST_FIELD_RULES: &[FieldRuleEntry] = &[
     ignored("use_audio_in_video"),
     refused("use_beam_search", ACCEPTS_OFF_VALUES, ""),
     supported("user"),
+    refused(
+        "vector_store_ids",
+        ACCEPTS_OFF_VALUES,
+        MISPLACED_SEARCH_OPTION,
+    ),
     supported("verbosity"),
     ignored("video_config"),
     supported("vllm_xargs"),

@@ -68,6 +68,8 @@ pub struct Body {
     previous_response_id: Option<String>,
     conversation: Option<ConversationRef>,
     truncation: Option<String>,
+    /// As in Ollama's API.
+    truncate: Option<bool>,
     // Front ends pass these on under the names that they have in chats.
     max_tokens: Option<u64>,
     max_completion_tokens: Option<u64>,
@@ -91,6 +93,18 @@ pub struct Body {
     chat_template_kwargs: Option<IgnoredAny>,
     #[schemars(skip)]
     logit_bias: Option<IgnoredAny>,
+    #[schemars(skip)]
+    file_search: Option<IgnoredAny>,
+    #[schemars(skip)]
+    filter: Option<IgnoredAny>,
+    #[schemars(skip)]
+    filters: Option<IgnoredAny>,
+    #[schemars(skip)]
+    max_num_results: Option<IgnoredAny>,
+    #[schemars(skip)]
+    ranking_options: Option<IgnoredAny>,
+    #[schemars(skip)]
+    vector_store_ids: Option<IgnoredAny>,
 }
 
 /// `auto`, `none` or `required`, or an object that names tools.
@@ -308,7 +322,7 @@ impl Body {
             repetition_penalty: positive_up_to("repetition_penalty", self.repetition_penalty, 2.0)?,
             seed: self.seed.map(parameters::parse_seed).transpose()?.flatten(),
             stop_strings: parameters::parse_stops("stop", self.stop.take())?,
-            overflow: PromptOverflowPolicy::parse(self.truncation.as_deref())?,
+            overflow: PromptOverflowPolicy::parse(self.truncation.as_deref(), self.truncate)?,
             logprobs: self.parse_logprobs()?,
             max_tokens: self.max_output_tokens,
             stream: self.stream.unwrap_or(false),
@@ -430,6 +444,7 @@ impl Body {
     /// Refuses features that would change the answer.
     fn check_supported(&self) -> Result<(), Error> {
         const USE_CHAT_COMPLETIONS_HINT: &str = "it works with /v1/chat/completions";
+        const SEARCH_HINT: &str = "put a search's options inside the tool `file_search`";
         let management = self.context_management.as_ref();
         let fields = [
             (
@@ -462,6 +477,24 @@ impl Body {
                 "logit_bias",
                 self.logit_bias.is_some(),
                 USE_CHAT_COMPLETIONS_HINT,
+            ),
+            ("file_search", self.file_search.is_some(), SEARCH_HINT),
+            ("filter", self.filter.is_some(), SEARCH_HINT),
+            ("filters", self.filters.is_some(), SEARCH_HINT),
+            (
+                "max_num_results",
+                self.max_num_results.is_some(),
+                SEARCH_HINT,
+            ),
+            (
+                "ranking_options",
+                self.ranking_options.is_some(),
+                SEARCH_HINT,
+            ),
+            (
+                "vector_store_ids",
+                self.vector_store_ids.is_some(),
+                SEARCH_HINT,
             ),
         ];
         match fields.iter().find(|(_, is_given, _)| *is_given) {

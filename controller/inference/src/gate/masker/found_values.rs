@@ -26,6 +26,7 @@ impl PromptMasker {
         // A local model gets exact values as they are, and a stopped request goes nowhere.
         let hides_exact_values = self.location != ModelLocation::Local
             && self.word_list_check.rejecting_category().is_none();
+        let refusal = self.exact_value_refusal();
         let Self {
             word_list_check,
             pseudonyms,
@@ -44,7 +45,12 @@ impl PromptMasker {
             let hidden = if is_exact_value {
                 hider.hide_in_name(text, pseudonyms.as_mut(), findings)
             } else {
-                hider.hide(text, syntax_of(position.form), pseudonyms.as_mut(), findings)
+                hider.hide(
+                    text,
+                    syntax_of(position.form),
+                    pseudonyms.as_mut(),
+                    findings,
+                )
             };
             let Some(changed) = hidden else {
                 return Ok(None);
@@ -62,8 +68,7 @@ impl PromptMasker {
             if position.age != RequestTextRecency::New {
                 return Ok(WordListMaskOutcome::Stopped.into_replacement(position, withheld_fields));
             }
-            let detail = "a name or a value in it contains something that this project's word list hides in this request, so it cannot go to a hosted model";
-            Err(Error::unsupported(position.field, detail))
+            Err(Error::unsupported(position.field, &refusal))
         })
     }
 }
