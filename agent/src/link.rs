@@ -46,12 +46,12 @@ use crate::gpu::GpuMonitor;
 use crate::worker::WorkerSupervisor;
 use crate::worker::files::ModelFileSources;
 use pixels::ImagePixelCache;
-use replay_buffer::AnswerReplayBuffer;
+use replay_buffer::{AnswerReplayBuffer, REPLAY_EXPIRY_INTERVAL};
 use token_counts::JobTokenCounts;
 
 mod job;
 mod pixels;
-mod replay_buffer;
+pub mod replay_buffer;
 mod token_counts;
 
 /// The backoff between attempts to reach a controller.
@@ -61,7 +61,7 @@ const MAX_DIAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The agent reports at least this often. The report is also its heartbeat.
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// While the agent has jobs it reports more often, because a controller treats it as dead after a few missing reports.
+/// While the agent has jobs it reports more often, because a controller treats it as dead after a second of silence.
 const BUSY_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shortest time between two reports, however fast the load changes.
@@ -179,7 +179,7 @@ impl ControllerLink {
             facts,
             monitors,
             gpu_monitor,
-            replay_buffer: AnswerReplayBuffer::default(),
+            replay_buffer: AnswerReplayBuffer::new(std::time::Instant::now),
             token_counts: JobTokenCounts::new(std::time::Instant::now()),
             pixel_cache: ImagePixelCache::default(),
             stop: stop.clone(),
@@ -193,7 +193,7 @@ impl ControllerLink {
             "kept-answers",
             stop.clone()
                 .run_until_cancelled_owned(futures_util::future::join(
-                    shared.replay_buffer.clone().run_expiry(),
+                    expire_answers(shared.replay_buffer.clone()),
                     shared.pixel_cache.clone().run_expiry(),
                 )),
         ));
@@ -227,6 +227,13 @@ impl ControllerLink {
         self.tasks.close();
         self.tasks.wait().await;
         self.wait_until_drained().await;
+    }
+}
+
+async fn expire_answers(replay_buffer: AnswerReplayBuffer) {
+    loop {
+        tokio::time::sleep(REPLAY_EXPIRY_INTERVAL).await;
+        replay_buffer.drop_expired();
     }
 }
 
@@ -309,7 +316,9 @@ async fn run_session(
     shared: &Arc<ControllerLinkShared>,
     connection: &PeerConnection,
 ) -> anyhow::Result<()> {
-    let (tx, rx) = connection.open_bi(StreamKind::Session).await?;
+    let (mut tx, rx) = connection.open_bi(StreamKind::Session).await?;
+    // Reports overtake the tokens that wait for an overloaded controller.
+    tx.get_mut().set_priority(1)?;
     let ended = tokio::select! {
         ended = send_reports(shared, tx) => ended.map_err(Into::into),
         ended = receive_messages(shared, connection, rx) => ended.inspect_err(|error| connection.refuse_frame(error)).map_err(Into::into),
@@ -628,8 +637,7 @@ async fn accept_streams(
                 ));
             }
             StreamKind::Remedy => {
-                let serving =
-                    job::serve_restart_or_acquittal(shared.workers.clone(), connection.clone(), rx);
+                let serving = job::serve_remedy(shared.clone(), connection.clone(), rx);
                 shared
                     .tasks
                     .spawn(tasks::reporting_panic("remedy", serving));

@@ -21,7 +21,7 @@ use izar_common::wire::Extensible;
 use izar_common::wire::agent::{AgentAssignment, ComputeDevice, WorkerSpec, WorkerThreadAllotment};
 use izar_common::wire::external::ExternalEngineOffers;
 use izar_common::wire::faults::{
-    JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
+    JobRequestIdentity, RequestRetryFingerprint, RestartWorker, WorkerFaultReport, WorkerLostNotice,
 };
 use izar_common::wire::loading::AgentLoadingReport;
 use izar_common::wire::work::AgentWorkReport;
@@ -400,17 +400,25 @@ impl WorkerSupervisor {
             .report(broken, &starting, std::time::Instant::now())
     }
 
-    /// Applies a controller's remedy: clears a suspect request, or restarts a worker.
-    pub fn apply_remedy(&self, remedy: WorkerFaultCommand) {
-        match remedy {
-            WorkerFaultCommand::Acquit(request) => self.shared.crashes().clear_suspect(&request),
-            WorkerFaultCommand::Restart(restart) => {
-                if let Some(entry) = self.shared.replicas().running.get(&restart.worker) {
-                    entry.replica.restart(restart.0);
-                }
-            }
+    /// Clears a request of the suspicion of crashing workers.
+    pub fn clear_suspect(&self, request: &RequestRetryFingerprint) {
+        self.shared.crashes().clear_suspect(request);
+        self.report_now();
+    }
+
+    /// Restarts a worker on a controller's order.
+    pub fn restart(&self, order: RestartWorker) {
+        if let Some(entry) = self.shared.replicas().running.get(&order.worker) {
+            entry.replica.restart(order);
         }
         self.report_now();
+    }
+
+    /// Returns whether a worker runs an external engine.
+    pub fn is_external(&self, worker: &WorkerId) -> bool {
+        let replicas = self.shared.replicas();
+        let entry = replicas.running.get(worker);
+        entry.is_some_and(|entry| entry.replica.spec.engine.external.is_some())
     }
 
     /// Returns a worker's numerics id, once the worker has reported it.

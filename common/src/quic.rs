@@ -21,6 +21,7 @@ mod ports;
 mod refusal;
 mod registry;
 mod round_trips;
+mod runtime;
 mod settings;
 
 pub use connection::PeerConnection;
@@ -85,6 +86,17 @@ mod close_code {
     pub(super) const CLOSE_PROTOCOL_VIOLATION: u32 = 2;
     /// The sender abandoned a stream, or its reader no longer wants it.
     pub(super) const STREAM_CANCELLED: u32 = 3;
+    /// The reader of a stream leaves, but another may take its place.
+    pub(super) const STREAM_DETACHED: u32 = 4;
+}
+
+/// Why the peer no longer reads a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReaderDeparture {
+    /// It has received all of the stream, or wants no more of it.
+    Released,
+    /// It has called [`detach`], or its connection is lost. Another reader may take its place.
+    Detached,
 }
 
 /// Abandons a stream: unsent data is dropped, and the peer's reads fail. Does nothing on a finished
@@ -101,6 +113,26 @@ pub fn finish(sender: &mut StreamSender) {
 /// Tells the peer that its messages on this stream are no longer wanted.
 pub fn stop(receiver: &mut StreamReceiver) {
     let _ = receiver.get_mut().stop(close_code::STREAM_CANCELLED.into());
+}
+
+/// Like [`stop`], but asks the peer to go on with its work for another reader.
+pub fn detach(receiver: &mut StreamReceiver) {
+    let _ = receiver.get_mut().stop(close_code::STREAM_DETACHED.into());
+}
+
+/// Like [`stopped`], but says why, and does not borrow the stream.
+pub fn reader_departure(
+    sender: &mut StreamSender,
+) -> impl Future<Output = ReaderDeparture> + Send + use<> {
+    let stopped = sender.get_mut().stopped();
+    async move {
+        match stopped.await {
+            Ok(code) if code != Some(close_code::STREAM_DETACHED.into()) => {
+                ReaderDeparture::Released
+            }
+            _ => ReaderDeparture::Detached,
+        }
+    }
 }
 
 /// Waits until the peer needs nothing more from this stream: it stopped the stream, it received all

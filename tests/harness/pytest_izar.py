@@ -12,7 +12,7 @@ import pytest
 from durations import group_of, read_longest
 
 # These modules compute for minutes, or lower the cluster's timeouts. Only `tests/run slow` runs them.
-ALONE = {"test_hospital", "test_limits"}
+ALONE = {"test_hospital", "test_limits", "test_token_flood"}
 # What a module or a class gets from the network, as the script `available` names it.
 DOWNLOADS = {
     "test_admin.Oidc": "npm",

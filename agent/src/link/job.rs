@@ -1,40 +1,50 @@
-//! The stream of one job: passes the job to its worker, the events back to the controller, and a
-//! cancellation to the worker. Also the streams on which another controller takes over a job.
+//! The stream of one job: passes the job to its worker, and the events back to the controller. Also the streams on
+//! which another controller takes over a job. `replay_buffer` decides how long a job runs.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use izar_common::chat::JobEvent;
-use izar_common::quic::{self, PeerConnection, StreamReceiver, StreamSender};
+use izar_common::quic::{self, PeerConnection, ReaderDeparture, StreamReceiver, StreamSender};
 use izar_common::wire::agent::{
     FetchSealedRequestResponse, ResumeJobRequest, ResumeJobResponse, SealedRequestLookup, SubmitJob,
 };
 use izar_common::wire::computed_tokens::{ComputedTokensRequest, ComputedTokensResponse};
-use izar_common::wire::faults::JobRequestIdentity;
+use izar_common::wire::faults::{JobRequestIdentity, WorkerFaultCommand};
 use izar_common::wire::handshake::StreamKind;
 use izar_common::wire::level::FEATURE_LEVEL_6;
 use izar_common::wire::work::{ExpectedCacheHit, JobStage, PROGRESS_REPORT_INTERVAL};
 use izar_common::wire::{self, Extensible, WireMessage};
 
 use super::ControllerLinkShared;
-use super::replay_buffer::{AnswerReplayBuffer, JOB_TAKEOVER_GRACE_PERIOD};
-use super::token_counts::JobTokenCounts;
-use crate::worker::{RunningJob, WorkerSupervisor};
+use super::replay_buffer::{AnswerReader, AnswerReplayBuffer, AnswerWorker, AnswerWriter};
+use super::token_counts::{JobTokenCounter, JobTokenCounts};
+use crate::worker::RunningJob;
 
 /// How long the job itself, and then its images, may take to arrive. The largest jobs are a few
 /// megabytes, and their images 256 MiB.
 const JOB_RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long to wait until the controller has received the end of an answer. Otherwise a stopping
-/// agent could close the connection too early.
-const FINAL_EVENT_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// If several events are ready at once, up to this many bytes are sent together.
 const EVENT_FLUSH_BYTES: usize = 64 << 10;
 
-/// Serves a job's stream until the job ends or the controller cancels it. If the connection is
-/// lost, the job runs on for [`JOB_TAKEOVER_GRACE_PERIOD`], because another controller may take over its turn.
+/// Where the events for a controller come from.
+trait JobEventSource {
+    /// Cancellation-safe.
+    async fn next(&mut self) -> JobEvent;
+    fn try_next(&mut self) -> Option<JobEvent>;
+}
+
+/// A job in its worker, whose events are counted and kept as they are taken.
+struct RecordedJob {
+    job: RunningJob,
+    answer: AnswerWriter,
+    token_counter: JobTokenCounter,
+    has_ended: bool,
+}
+
+/// Serves a job's stream, and runs the job until it ends or nobody wants it any more.
 pub(super) async fn serve_job(
     stream_kind: StreamKind,
     shared: Arc<ControllerLinkShared>,
@@ -59,13 +69,18 @@ pub(super) async fn serve_job(
             }
             Err(_) => return quic::reset(&mut tx),
         };
-    let mut token_counter = token_counts.start_counting(job.turn, job.choice, job.delivered.len());
+    let token_counter = token_counts.start_counting(job.turn, job.choice, job.delivered.len());
     let fetching = pixel_cache.fetch(&mut job, &mut tx, &mut rx);
     let Ok(fetched) = tokio::time::timeout(JOB_RECEIVE_TIMEOUT, fetching).await else {
         return quic::reset(&mut tx);
     };
-    let buffered =
-        replay_buffer.start_answer(&mut job, &worker, workers.numerics(&worker), Instant::now());
+    let answer_worker = AnswerWorker {
+        id: worker.clone(),
+        numerics: workers.numerics(&worker),
+        is_external: workers.is_external(&worker),
+    };
+    let (answer, reader) = replay_buffer.start_answer(&mut job, answer_worker);
+    let mut departure = pin!(quic::reader_departure(&mut tx));
     let failure = |reason| JobEvent::Failed {
         reason,
         retryable: true,
@@ -79,13 +94,14 @@ pub(super) async fn serve_job(
                 tokio::select! {
                     biased;
                     result = &mut submitting => break result.map_err(|loss| JobEvent::Lost(Box::new(Extensible(loss)))),
-                    () = until_cancelled(&mut tx, &mut rx) => return replay_buffer.discard_answer(&buffered, Instant::now()),
+                    // Nothing has been computed, so another reader loses nothing by sending the job again.
+                    _ = &mut departure => return,
                     // A suspect waits for another one, which is watched for hangs itself.
                     () = tokio::time::sleep(PROGRESS_REPORT_INTERVAL) => {}
                 }
                 let waiting = JobEvent::Progress(JobStage::Waiting);
-                replay_buffer.push(&buffered, &waiting, Instant::now());
-                // After an error, `until_cancelled` ends the wait.
+                answer.push(&waiting);
+                // After an error, `departure` ends the wait.
                 let _ = tx.send(&waiting).await;
             }
         }
@@ -93,7 +109,7 @@ pub(super) async fn serve_job(
     let job = match submitted {
         Ok(job) => job,
         Err(failure) => {
-            replay_buffer.push(&buffered, &failure, Instant::now());
+            answer.push(&failure);
             if tx.send(&failure).await.is_ok() {
                 quic::finish(&mut tx);
             }
@@ -101,39 +117,16 @@ pub(super) async fn serve_job(
         }
     };
     job.expect_cache_hit(cache_hit);
-    let forwarded = forward_events(&job, &connection, &mut tx, &mut rx, |event| {
-        token_counter.count_event(event);
-        replay_buffer.push(&buffered, event, Instant::now())
-    })
-    .await;
-    token_counter.detach(Instant::now());
-    match forwarded {
-        Ok(true) => {
-            drop(tokio::time::timeout(FINAL_EVENT_ACK_TIMEOUT, quic::stopped(&mut tx)).await)
-        }
-        // The controller cancelled the job. Dropping `job` cancels it in the worker.
-        Ok(false) if connection.close_reason().is_none() => {
-            replay_buffer.discard_answer(&buffered, Instant::now())
-        }
-        _ => {
-            let buffer_remaining = async {
-                loop {
-                    let event = job.next_event().await;
-                    token_counter.count_event(&event);
-                    replay_buffer.push(&buffered, &event, Instant::now());
-                    if event.is_last() {
-                        return;
-                    }
-                }
-            };
-            if tokio::time::timeout(JOB_TAKEOVER_GRACE_PERIOD, buffer_remaining)
-                .await
-                .is_err()
-            {
-                replay_buffer.discard_answer(&buffered, Instant::now());
-            }
-        }
-    }
+
+    let mut job = RecordedJob {
+        job,
+        answer,
+        token_counter,
+        has_ended: false,
+    };
+    reader.leave(forward_events(&mut job, &connection, &mut tx, departure).await);
+    drop((tx, rx, connection));
+    job.run_for_other_readers().await;
 }
 
 async fn receive_job(
@@ -150,48 +143,84 @@ async fn receive_job(
     Ok((submit, origin, cache_hit))
 }
 
-/// Sends the job's events to the controller, and passes each to `record` first. Events that are
-/// ready at the same time are sent together. Returns true after the last event, and false if the
-/// controller no longer wants the job.
+/// Sends events to a controller until it has received the last one, or leaves. Events that are ready at the same time
+/// are sent together.
 async fn forward_events(
-    job: &RunningJob,
+    source: &mut impl JobEventSource,
     connection: &PeerConnection,
     tx: &mut StreamSender,
-    rx: &mut StreamReceiver,
-    record: impl Fn(&JobEvent),
-) -> std::io::Result<bool> {
-    loop {
+    mut departure: Pin<&mut impl Future<Output = ReaderDeparture>>,
+) -> ReaderDeparture {
+    let mut is_last = false;
+    while tx.flush().await.is_ok() {
+        if is_last {
+            quic::finish(tx);
+            break;
+        }
         let mut next = Some(tokio::select! {
             biased;
-            event = job.next_event() => event,
-            () = until_cancelled(tx, rx) => return Ok(false),
+            event = source.next() => event,
+            departure = &mut departure => return departure,
         });
-        let mut is_last = false;
         while let Some(event) = next {
             is_last = event.is_last();
-            record(&event);
-            enqueue_if_known(connection, tx, &event);
+            // An older controller cannot read a cache hit.
+            if !matches!(event, JobEvent::CacheHit(_)) || connection.level() >= FEATURE_LEVEL_6 {
+                tx.enqueue(&event);
+            }
             next = if is_last || tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
                 None
             } else {
-                job.try_next_event()
+                source.try_next()
             };
         }
-        let flushed = tx.flush().await;
-        if is_last {
-            if flushed.is_ok() {
-                quic::finish(tx);
-            }
-            return Ok(true);
+    }
+    departure.await
+}
+
+impl RecordedJob {
+    /// Keeps the job running while another controller reads it, or may come to. Dropping `job` then cancels it.
+    async fn run_for_other_readers(mut self) {
+        while !self.has_ended {
+            let event = tokio::select! {
+                biased;
+                () = self.answer.until_unwanted() => break,
+                event = self.job.next_event() => event,
+            };
+            self.record(&event);
         }
-        flushed?;
+        let unread_since = self.answer.unread_since();
+        (self.token_counter).detach(unread_since.unwrap_or_else(Instant::now));
+    }
+
+    fn record(&mut self, event: &JobEvent) {
+        self.token_counter.count_event(event);
+        self.answer.push(event);
+        self.has_ended = event.is_last();
     }
 }
 
-/// Leaves out an event that the controller is too old to read.
-fn enqueue_if_known(connection: &PeerConnection, tx: &mut StreamSender, event: &JobEvent) {
-    if !matches!(event, JobEvent::CacheHit(_)) || connection.level() >= FEATURE_LEVEL_6 {
-        tx.enqueue(event);
+impl JobEventSource for RecordedJob {
+    async fn next(&mut self) -> JobEvent {
+        let event = self.job.next_event().await;
+        self.record(&event);
+        event
+    }
+
+    fn try_next(&mut self) -> Option<JobEvent> {
+        self.job
+            .try_next_event()
+            .inspect(|event| self.record(event))
+    }
+}
+
+impl JobEventSource for AnswerReader {
+    async fn next(&mut self) -> JobEvent {
+        self.next_event().await
+    }
+
+    fn try_next(&mut self) -> Option<JobEvent> {
+        self.try_next_event()
     }
 }
 
@@ -211,49 +240,19 @@ pub(super) async fn serve_resume(
             }
             Err(_) => return quic::reset(&mut tx),
         };
-    let Some(buffered) = replay_buffer.find(turn, choice) else {
+    let Some(mut reader) = replay_buffer.attach(turn, choice) else {
         if tx.send(&ResumeJobResponse::Missing).await.is_ok() {
             quic::finish(&mut tx);
         }
         return;
     };
     tx.enqueue(&ResumeJobResponse::Found {
-        worker: buffered.worker.clone(),
-        numerics: buffered.numerics,
+        worker: reader.worker().id.clone(),
+        numerics: reader.worker().numerics,
     });
-    let replaying = async {
-        let mut changes = buffered.subscribe();
-        let mut position = 0;
-        loop {
-            changes.mark_unchanged();
-            while let Some(event) = buffered.event_after(position) {
-                if position == 0
-                    && let Some(hit) = buffered.cache_hit()
-                {
-                    enqueue_if_known(&connection, &mut tx, &hit);
-                }
-                tx.enqueue(&event);
-                let JobEvent::Tokens { tokens, .. } = &event else {
-                    tx.flush().await?;
-                    quic::finish(&mut tx);
-                    return Ok(());
-                };
-                position += tokens.len();
-                if tx.buffered_bytes() >= EVENT_FLUSH_BYTES {
-                    tx.flush().await?;
-                }
-            }
-            if let Some(stage) = buffered.stage() {
-                tx.enqueue(&JobEvent::Progress(stage));
-            }
-            tx.flush().await?;
-            if changes.changed().await.is_err() {
-                return Ok::<(), std::io::Error>(());
-            }
-        }
-    };
-    // An error means that this controller is gone as well.
-    let _ = replaying.await;
+    let departure = pin!(quic::reader_departure(&mut tx));
+    let departure = forward_events(&mut reader, &connection, &mut tx, departure).await;
+    reader.leave(departure);
 }
 
 /// Sends another controller the sealed request of a turn, which this agent cannot open.
@@ -271,15 +270,18 @@ pub(super) async fn serve_sealed_request(
     .await;
 }
 
-/// Serves a stream with one `WorkerFaultCommand`: restart a worker, or clear a request of the suspicion of crashing
-/// one. It has no response.
-pub(super) async fn serve_restart_or_acquittal(
-    workers: WorkerSupervisor,
+/// Serves a stream with one `WorkerFaultCommand`. It has no response.
+pub(super) async fn serve_remedy(
+    shared: Arc<ControllerLinkShared>,
     connection: PeerConnection,
     mut rx: StreamReceiver,
 ) {
     match tokio::time::timeout(JOB_RECEIVE_TIMEOUT, rx.expect()).await {
-        Ok(Ok(remedy)) => workers.apply_remedy(remedy),
+        Ok(Ok(WorkerFaultCommand::Acquit(request))) => shared.workers.clear_suspect(&request),
+        Ok(Ok(WorkerFaultCommand::Restart(restart))) => shared.workers.restart(restart.0),
+        Ok(Ok(WorkerFaultCommand::Supersede(job))) => {
+            shared.replay_buffer.supersede(job.turn, job.choice)
+        }
         Ok(Err(error)) => connection.refuse_frame(&error),
         Err(_) => {}
     }
@@ -317,19 +319,5 @@ pub(super) async fn serve_request<Q: WireMessage, A: WireMessage>(
     };
     if tx.send(&respond(request)).await.is_ok() {
         quic::finish(&mut tx);
-    }
-}
-
-/// Resolves when the controller no longer wants the job: it stopped our stream, reset its own, or
-/// is gone. A controller that has only finished its own stream is still waiting for the answer.
-async fn until_cancelled(tx: &mut StreamSender, rx: &mut StreamReceiver) {
-    let reset = async {
-        if let Ok(None) = rx.next::<SubmitJob>().await {
-            std::future::pending::<()>().await;
-        }
-    };
-    tokio::select! {
-        () = quic::stopped(tx) => {}
-        () = reset => {}
     }
 }

@@ -29,7 +29,7 @@ pub struct JobTokenCounter {
     turn: TurnId,
     choice: u32,
     tokens: AtomicU32,
-    /// When the job's stream ended.
+    /// When the job's last reader left.
     detached_at: Option<Instant>,
 }
 
@@ -120,7 +120,7 @@ impl JobTokenCounter {
         }
     }
 
-    /// Notes that the job's controller gets no further event. The job may run on.
+    /// Notes since when no controller has read the job.
     pub fn detach(&mut self, now: Instant) {
         self.detached_at = Some(now);
     }

@@ -301,6 +301,12 @@ impl PeerConnection {
         self.0.id
     }
 
+    /// A number that grows whenever the peer sends data on any stream, an acknowledgement or a keep-alive.
+    pub fn received_frames(&self) -> u64 {
+        let frames = self.0.quinn.stats().frame_rx;
+        frames.stream + frames.acks + frames.ping
+    }
+
     /// The current estimate of the round-trip time.
     pub fn rtt(&self) -> Duration {
         self.0.quinn.rtt()

@@ -576,6 +576,10 @@ impl WireMessage for SubmitJob {
     const MAX_PAYLOAD_BYTES: usize = 8 << 20;
 }
 
+/// How long a job runs on after its last reader has detached, and how long an answer that nobody reads is kept after
+/// its job.
+pub const JOB_TAKEOVER_GRACE_PERIOD: std::time::Duration = std::time::Duration::from_secs(30);
+
 /// The first frame of a stream that takes over the answer of another controller's job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResumeJobRequest {

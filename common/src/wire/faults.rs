@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Extensible, WireMessage};
 use crate::chat::{JobTask, SamplingOptions, TokenId};
-use crate::id::{ApiKeyId, DeploymentId, Hash, ProjectId, WorkerId};
+use crate::id::{ApiKeyId, DeploymentId, Hash, ProjectId, TurnId, WorkerId};
 use crate::seal::HmacPepper;
 
 /// How long a crash counts against its suspects, after the last crash that they were in. The time in which the worker
@@ -96,16 +96,28 @@ pub struct WorkerLostNotice {
     pub crash: Option<Extensible<WorkerCrash>>,
 }
 
+/// The reason of the [`WorkerLostNotice`] that ends the kept tokens of a job which was stopped because nobody read it.
+/// Nothing has failed, and a new job can continue after those tokens.
+pub const JOB_UNREAD_REASON: &str = "the job was stopped because nobody read it";
+
 /// From a controller: the only frame of an `StreamKind::Remedy`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerFaultCommand {
     Restart(Extensible<RestartWorker>),
     /// The request has finished, so it has caused no crash.
     Acquit(RequestRetryFingerprint),
+    /// A newer attempt at the job runs on another agent. Needs feature level 6.
+    Supersede(Extensible<SupersededJob>),
 }
 impl WireMessage for WorkerFaultCommand {
     const MESSAGE_TYPE: u16 = 43;
     const MAX_PAYLOAD_BYTES: usize = 8 << 10;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SupersededJob {
+    pub turn: TurnId,
+    pub choice: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

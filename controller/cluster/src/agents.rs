@@ -31,11 +31,13 @@ use tokio_util::task::TaskTracker;
 use crate::kms::Keyring;
 
 mod assignment;
+mod capacity_watch;
 mod footprints;
 mod job;
 mod keys;
 mod leader;
 mod logs;
+mod pacing;
 mod registry;
 mod scaling;
 mod session;
@@ -47,8 +49,11 @@ mod tripwire;
 
 pub use izar_scheduler::routing::RoutingError;
 
+pub use capacity_watch::CapacityWatch;
 pub use job::{JobEventStream, JobLocation, JobLostError, RequestCrashAttribution};
 use registry::AgentRegistry;
+pub use registry::{MAX_JOB_TOKENS, PreparedJob};
+pub use session::{AGENT_SILENCE_CHECK_INTERVAL, AgentSilenceDetector};
 use tripwire::LivenessTripwireRegistry;
 
 /// A handle that accepts the connections of agents and sends jobs to their workers.
@@ -169,6 +174,29 @@ impl AgentConnectionPool {
         self.shared.registry.submit(job, avoid, crash_watch).await
     }
 
+    /// Hashes a job's tokens once, for all its attempts and choices.
+    pub fn prepare(&self, job: WorkerJob) -> PreparedJob {
+        self.shared.registry.prepare(job)
+    }
+
+    /// Like `submit_avoiding`, for one choice of a prepared job. Its tokens are copied only if a worker takes it.
+    pub async fn submit_prepared(
+        &self,
+        prepared: &PreparedJob,
+        choice: u32,
+        avoid: &[WorkerId],
+        crash_watch: &RequestCrashAttribution,
+    ) -> Result<JobEventStream, RoutingError> {
+        (self.shared.registry)
+            .submit_prepared(prepared, choice, avoid, Some(crash_watch))
+            .await
+    }
+
+    /// For a job that no worker of `deployment` could take.
+    pub fn watch_capacity(&self, deployment: &DeploymentId) -> CapacityWatch {
+        self.shared.registry.capacity_signals.watch(deployment)
+    }
+
     /// Sends a job to the worker that ran an earlier job, whatever its load.
     pub async fn submit_to(
         &self,
@@ -228,6 +256,17 @@ impl AgentConnectionPool {
     /// Reads the answer of a job that another controller started, if an agent still has it.
     pub async fn resume_job(&self, turn: TurnId, choice: u32) -> Option<JobEventStream> {
         self.shared.registry.resume_job(turn, choice).await
+    }
+
+    /// Tells an agent to stop and forget its attempt at a job, because a newer one runs elsewhere.
+    pub fn supersede_job(&self, agent: NodeId, turn: TurnId, choice: u32) {
+        let shared = self.shared.clone();
+        self.shared
+            .tasks
+            .spawn(tasks::reporting_panic("superseded-job", async move {
+                let telling = shared.registry.supersede_job(agent, turn, choice);
+                shared.stop.run_until_cancelled(telling).await;
+            }));
     }
 
     /// Returns the sealed request of a turn that another controller started, if an agent still has

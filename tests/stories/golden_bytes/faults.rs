@@ -1,10 +1,12 @@
 //! Messages about crashes and their suspects.
 
 use izar_common::chat::JobEvent;
+use izar_common::id::TurnId;
 use izar_common::wire::Extensible;
 use izar_common::wire::agent::AgentToController;
 use izar_common::wire::faults::{
-    CrashSuspicionLevel, RestartWorker, WorkerFaultCommand, WorkerFaultReport, WorkerLostNotice,
+    CrashSuspicionLevel, RestartWorker, SupersededJob, WorkerFaultCommand, WorkerFaultReport,
+    WorkerLostNotice,
 };
 
 use super::Frames;
@@ -26,6 +28,15 @@ pub fn messages(frames: &mut Frames) {
         "remedy",
         "acquit",
         &WorkerFaultCommand::Acquit(origin.request),
+    );
+    let superseded = SupersededJob {
+        turn: TurnId(1 << 100),
+        choice: 3,
+    };
+    frames.check(
+        "remedy",
+        "supersede",
+        &WorkerFaultCommand::Supersede(Extensible(superseded)),
     );
     let restart = RestartWorker {
         worker: crash.worker.clone(),

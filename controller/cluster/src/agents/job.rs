@@ -18,9 +18,10 @@ use izar_common::wire::faults::{
 use izar_common::wire::pixels::{self, MissingImages};
 use izar_common::wire::work::{ExpectedCacheHit, PendingPrefill};
 
+use super::pacing::PacedReceiver;
 use super::registry::AgentRegistry;
 
-/// The events of a job. Dropping the stream cancels the job.
+/// The events of a job. Dropping the stream cancels the job, unless another controller reads it.
 pub struct JobEventStream {
     pub agent: NodeId,
     pub worker: WorkerId,
@@ -31,12 +32,14 @@ pub struct JobEventStream {
     /// When it was sent to the worker.
     pub sent_at: Instant,
     /// `None` once the job has ended or its connection is lost.
-    streams: Option<(StreamSender, StreamReceiver)>,
+    streams: Option<(StreamSender, PacedReceiver)>,
     /// An event that is returned once, instead of further events from the worker.
     injected_event: Option<Result<JobEvent, JobLostError>>,
     /// Counts the job as running until it ends.
     in_flight: Option<InFlightJobGuard>,
     throughput: Option<JobThroughputWindow>,
+    /// The first window of a resumed job has all its past tokens, so it says nothing about the worker's speed.
+    is_replaying: bool,
     /// Whether the job was sent with a [`JobRequestIdentity`], which names its request in case the worker crashes. Its
     /// agent then distinguishes a lost worker from a live one that has failed the job.
     pub is_crash_watched: bool,
@@ -141,7 +144,19 @@ impl JobEventStream {
         tx: StreamSender,
         rx: StreamReceiver,
     ) -> Self {
+        let rx = PacedReceiver::new(rx, in_flight.registry.pacer.clone());
         Self::new(in_flight, Some((tx, rx)), None)
+    }
+
+    /// Creates the stream of a job that another request has started.
+    pub(super) fn resumed(
+        in_flight: InFlightJobGuard,
+        tx: StreamSender,
+        rx: StreamReceiver,
+    ) -> Self {
+        let mut stream = Self::running(in_flight, tx, rx);
+        stream.is_replaying = true;
+        stream
     }
 
     /// Creates the stream of a job that no worker can do.
@@ -165,7 +180,7 @@ impl JobEventStream {
 
     fn new(
         mut in_flight: InFlightJobGuard,
-        streams: Option<(StreamSender, StreamReceiver)>,
+        streams: Option<(StreamSender, PacedReceiver)>,
         injected_event: Option<Result<JobEvent, JobLostError>>,
     ) -> Self {
         let agent = in_flight.agent.clone();
@@ -183,6 +198,7 @@ impl JobEventStream {
             injected_event,
             in_flight: Some(in_flight),
             throughput: None,
+            is_replaying: false,
             is_crash_watched: false,
         }
     }
@@ -211,7 +227,7 @@ impl JobEventStream {
         if tx.flush().await.is_err() {
             return;
         }
-        match send_pixels(submit.job.task.images(), tx, rx).await {
+        match send_pixels(submit.job.task.images(), tx, &mut rx.stream).await {
             Ok(()) => quic::finish(tx),
             Err(error) => {
                 self.cancel();
@@ -240,7 +256,12 @@ impl JobEventStream {
                 .take()
                 .unwrap_or_else(|| Ok(failed_event("the job has ended".into(), false)));
         };
-        match rx.next::<JobEvent>().await {
+        let received = rx.next().await;
+        if rx.is_held_up() {
+            // The delay is this controller's, not the worker's.
+            self.throughput = None;
+        }
+        match received {
             Ok(Some(progress @ JobEvent::Progress(_))) => {
                 // The pause is explained, so it says nothing about the worker's speed.
                 self.throughput = None;
@@ -297,7 +318,7 @@ impl JobEventStream {
                 return Err(JobLostError(reason));
             }
             // Otherwise short answers would never be measured.
-            JobEvent::Done { .. } => {
+            JobEvent::Done { .. } if !self.is_replaying => {
                 if let Some(JobThroughputWindow {
                     tokens: tokens @ 1..,
                     since,
@@ -330,16 +351,27 @@ impl JobEventStream {
         }
         let tokens = std::mem::take(&mut window.tokens);
         window.since = now;
+        if std::mem::take(&mut self.is_replaying) {
+            return None;
+        }
         let in_flight = self.in_flight.as_ref()?;
         in_flight
             .registry
             .record_decode_rate(in_flight, tokens, elapsed)
     }
 
+    /// Stops reading, but lets the job run on for a controller that resumes it.
+    pub fn detach(&mut self) {
+        if let Some((_, mut rx)) = self.streams.take() {
+            quic::detach(&mut rx.stream);
+        }
+        self.in_flight = None;
+    }
+
     fn cancel(&mut self) {
         if let Some((mut tx, mut rx)) = self.streams.take() {
             quic::reset(&mut tx);
-            quic::stop(&mut rx);
+            quic::stop(&mut rx.stream);
         }
         self.in_flight = None;
     }

@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use izar_common::chat::WorkerJob;
 use izar_common::clock::wall_ms;
 use izar_common::health::gpu::ServerGpuHealth;
-use izar_common::health::{AgentReport, WorkerReport};
+use izar_common::health::{AgentReport, WorkerReport, WorkerState};
 use izar_common::id::{DeploymentId, Hash, NodeId, NumericsId, TurnId, WorkerId};
 use izar_common::manifest::ModelFormat;
 use izar_common::prefix::{PrefixBlockHasher, PrefixCacheSketch, PromptBlocks};
@@ -35,15 +35,26 @@ use izar_scheduler::stragglers::StragglerDetector;
 use izar_state::{Deployment, ReplicatedConfig};
 use tokio::sync::{Notify, watch};
 
+use super::capacity_watch::CapacitySignals;
 use super::job::{InFlightJobGuard, JobEventStream, JobLocation, RequestCrashAttribution};
+use super::pacing::TokenPacer;
 
-/// How long agents may take to say whether they still have a job's answer or request. The client is waiting, and the
-/// answer can be computed again.
-const AGENT_JOB_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long an agent may take to say whether it still has a job's answer or request. An overloaded one is slow, and the
+/// answer may exist nowhere else. The connection to a dead one ends sooner.
+const AGENT_JOB_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tokens of prompt and delivered answer that one job may carry: the frame's limit. Contexts are
-/// far shorter, and the gateway refuses longer prompts earlier.
-pub const MAX_JOB_TOKENS: usize = 1_000_000;
+/// For this long after a controller's start, a lookup waits for the agents that have not dialled it again yet.
+const AGENT_REDIAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// Tokens of prompt and delivered answer that one job may carry, and so the longest context that Izar serves. At five
+/// bytes each, they leave 3 MiB of a [`SubmitJob`] frame for the rest.
+pub const MAX_JOB_TOKENS: usize = 1 << 20;
+
+/// A job with the hashes by which it is routed.
+pub struct PreparedJob {
+    job: WorkerJob,
+    blocks: PromptBlocks,
+}
 
 /// The agents' sessions and the fleet view, under one lock that is never held over an await.
 pub struct AgentRegistry {
@@ -53,8 +64,14 @@ pub struct AgentRegistry {
     routing_seed: AtomicU64,
     /// Notified when there may be capacity for a job, because one has ended or an agent has reported.
     pub capacity_freed: Notify,
+    /// The same for jobs that have left the queue.
+    pub(super) capacity_signals: CapacitySignals,
     /// Notified when an agent connects or disconnects, or one of its workers changes.
     pub fleet_changed: Notify,
+    /// Notifies all who wait for an agent to connect.
+    session_added: Notify,
+    started_at: Instant,
+    pub(super) pacer: TokenPacer,
 }
 
 struct AgentRegistryState {
@@ -108,7 +125,11 @@ impl AgentRegistry {
             state: Mutex::new(state),
             routing_seed: AtomicU64::new(0),
             capacity_freed: Notify::new(),
+            capacity_signals: CapacitySignals::default(),
             fleet_changed: Notify::new(),
+            session_added: Notify::new(),
+            started_at: Instant::now(),
+            pacer: TokenPacer::new(),
         }
     }
 
@@ -160,6 +181,7 @@ impl AgentRegistry {
             old.close("replaced by a newer session of the same agent");
         }
         drop(state);
+        self.session_added.notify_waiters();
         self.fleet_changed.notify_one();
         true
     }
@@ -221,6 +243,15 @@ impl AgentRegistry {
         let has_changed = before.is_none_or(|before| before != summarize(&report));
         state.prefix_index.handle_report(agent, &report);
         let now_ms = state.now_ms();
+        // A job that is woken takes this lock, so it sees the report.
+        self.capacity_signals.wake(|deployment| {
+            let mut workers = report.workers.iter();
+            has_changed
+                || workers.any(|reported| {
+                    reported.state == WorkerState::Ready
+                        && self.serves(&reported.worker, deployment)
+                })
+        });
         state.fleet.handle_report(agent, report, now_ms);
         drop(state);
         self.capacity_freed.notify_one();
@@ -305,6 +336,13 @@ impl AgentRegistry {
     pub(super) fn end_job(&self, agent: &NodeId, worker: &WorkerId) {
         self.lock().fleet.end_job(agent, worker);
         self.capacity_freed.notify_one();
+        (self.capacity_signals).wake(|deployment| self.serves(worker, deployment));
+    }
+
+    fn serves(&self, worker: &WorkerId, deployment: &DeploymentId) -> bool {
+        let config = self.config.borrow();
+        let placement = config.plan.workers.get(worker);
+        placement.is_some_and(|placement| placement.deployment == *deployment)
     }
 
     /// Returns how many jobs the workers of a deployment can take.
@@ -343,12 +381,11 @@ impl AgentRegistry {
     /// Chooses a worker, and counts the job as in flight on it.
     fn route_job(
         self: &Arc<Self>,
-        job: &WorkerJob,
+        PreparedJob { job, blocks }: &PreparedJob,
         avoid: &[WorkerId],
         crash_watch: Option<&RequestCrashAttribution>,
     ) -> Result<(InFlightJobGuard, PeerConnection, CrashSuspicionLevel), RoutingError> {
         let config = self.config.borrow().clone();
-        let blocks = prompt_blocks(job, &config);
         let now_ms = wall_ms();
         let mut state = self.lock();
         let pinned_worker = crash_watch.and_then(|crash_watch| crash_watch.pinned_worker.as_ref());
@@ -368,7 +405,7 @@ impl AgentRegistry {
             class: job.class,
             known_tokens: u32::try_from(job.prompt.len() + job.delivered.len()).unwrap_or(u32::MAX),
             has_output: !job.delivered.is_empty(),
-            blocks: &blocks,
+            blocks,
             now_ms,
             seed: self.routing_seed.fetch_add(1, Ordering::Relaxed),
         };
@@ -385,7 +422,7 @@ impl AgentRegistry {
             tokens: target.decision.uncached_tokens(),
         };
         (state.fleet).begin_prefill(&target.agent, &target.worker, prefill);
-        target.record_in(&mut state.prefix_index, &blocks, now_ms);
+        target.record_in(&mut state.prefix_index, blocks, now_ms);
         let ChosenWorker {
             agent,
             worker,
@@ -463,22 +500,27 @@ impl AgentRegistry {
         &self,
         query: impl Fn(NodeId, PeerConnection) -> F,
     ) -> Option<T> {
-        let sessions: Vec<(NodeId, PeerConnection)> = self
-            .lock()
-            .sessions
-            .iter()
-            .map(|(agent, connection)| (agent.clone(), connection.clone()))
-            .collect();
-        let mut responses: FuturesUnordered<_> = sessions
-            .into_iter()
-            .map(|(agent, connection)| query(agent, connection))
-            .collect();
-        while let Some(found) = responses.next().await {
-            if found.is_some() {
-                return found;
+        loop {
+            let session_added = self.session_added.notified();
+            let config = self.config.borrow().clone();
+            let sessions = self.lock().sessions.clone();
+            let is_complete = (config.plan.workers.values())
+                .all(|placement| sessions.contains_key(&placement.agent));
+            let mut responses: FuturesUnordered<_> = sessions
+                .into_iter()
+                .map(|(agent, connection)| query(agent, connection))
+                .collect();
+            while let Some(found) = responses.next().await {
+                if found.is_some() {
+                    return found;
+                }
             }
+            if is_complete {
+                return None;
+            }
+            let deadline = self.started_at + AGENT_REDIAL_PERIOD;
+            (tokio::time::timeout_at(deadline.into(), session_added).await).ok()?;
         }
-        None
     }
 
     async fn try_attach(
@@ -511,7 +553,7 @@ impl AgentRegistry {
         let registry = self.clone();
         let decision = None;
         let sent_at = Instant::now();
-        Some(JobEventStream::running(
+        Some(JobEventStream::resumed(
             InFlightJobGuard {
                 registry,
                 agent,
@@ -536,8 +578,31 @@ impl AgentRegistry {
         avoid: &[WorkerId],
         crash_watch: Option<&RequestCrashAttribution>,
     ) -> Result<JobEventStream, RoutingError> {
-        let (in_flight, connection, suspicion) = self.route_job(&job, avoid, crash_watch)?;
+        let choice = job.choice;
+        self.submit_prepared(&self.prepare(job), choice, avoid, crash_watch)
+            .await
+    }
+
+    pub fn prepare(&self, job: WorkerJob) -> PreparedJob {
+        let config = self.config.borrow().clone();
+        let blocks = prompt_blocks(&job, &config);
+        PreparedJob { job, blocks }
+    }
+
+    /// Like [`Self::submit`], for one choice of a prepared job.
+    pub async fn submit_prepared(
+        self: &Arc<Self>,
+        prepared: &PreparedJob,
+        choice: u32,
+        avoid: &[WorkerId],
+        crash_watch: Option<&RequestCrashAttribution>,
+    ) -> Result<JobEventStream, RoutingError> {
+        let (in_flight, connection, suspicion) = self.route_job(prepared, avoid, crash_watch)?;
         let origin = crash_watch.map(|crash_watch| crash_watch.origin(suspicion));
+        let job = WorkerJob {
+            choice,
+            ..prepared.job.clone()
+        };
         Ok(send_job(in_flight, &connection, job, origin).await)
     }
 

@@ -2,7 +2,7 @@
 //! fetches.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use izar_common::clock::wall_ms;
@@ -24,9 +24,9 @@ const MAX_BLOB_TRANSFERS_PER_AGENT: usize = 2;
 /// The backoff between attempts to confirm that the state here is up to date, while there is no quorum.
 const READ_INDEX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// Ticks without a report after which an agent with jobs counts as failed. Such an agent reports
-/// four times a second, and no load delays it this long.
-const AGENT_SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Ticks after which an agent with jobs counts as failed if nothing at all has come from it. Such an agent reports four
+/// times a second. Under load its reports may be late, but then its tokens arrive.
+pub const AGENT_SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SILENT_CHECKS_UNTIL_AGENT_DEAD: u32 = 5;
 
 /// After a tripwire breaks: the time for messages that are still in transit, and then for a sign of life.
@@ -97,7 +97,7 @@ async fn run_session(
     shared: &AgentPoolShared,
     agent: &NodeId,
     connection: &PeerConnection,
-    tx: StreamSender,
+    mut tx: StreamSender,
     rx: StreamReceiver,
 ) {
     if shared.registry.detect_clone(agent, connection) {
@@ -108,13 +108,14 @@ async fn run_session(
         return connection.close("too many agents");
     }
     log::info!(agent:%; "agent connected");
-    let message_count = AtomicU64::new(0);
+    // Assignments overtake the prompts that wait for the agent.
+    let _ = tx.get_mut().set_priority(1);
     let tripwire = shared.liveness_server.arm();
     let serving = async {
         tokio::select! {
-            result = read_reports(shared, agent, connection, rx, &message_count) => result,
+            result = read_reports(shared, agent, connection, rx) => result,
             result = send_assignments(shared, agent, tx, &tripwire) => result,
-            reason = detect_failure(shared, agent, &message_count, &tripwire) => {
+            reason = detect_failure(shared, agent, connection, &tripwire) => {
                 log::warn!(message_id = events::AGENT_LOST, agent:%, reason; "agent is given up");
                 shared.presumed_dead_count.fetch_add(1, Relaxed);
                 Ok(())
@@ -143,10 +144,8 @@ async fn read_reports(
     agent: &NodeId,
     connection: &PeerConnection,
     mut rx: StreamReceiver,
-    message_count: &AtomicU64,
 ) -> Result<(), wire::Error> {
     while let Some(message) = rx.next().await? {
-        message_count.fetch_add(1, Relaxed);
         match message {
             AgentToController::Report(report) => {
                 shared.registry.handle_report(agent, connection, *report)
@@ -215,29 +214,29 @@ async fn read_reports(
 ///
 /// It counts ticks rather than time, because a controller that gets no CPU is late with both its ticks and the reports.
 #[derive(Debug)]
-struct AgentSilenceDetector {
-    /// Number of reports at the last tick.
-    message_count: u64,
+pub struct AgentSilenceDetector {
+    /// Number of received frames at the last tick.
+    frame_count: u64,
     silent_ticks: u32,
 }
 
 impl AgentSilenceDetector {
-    fn new(message_count: u64) -> Self {
+    pub fn new(frame_count: u64) -> Self {
         Self {
-            message_count,
+            frame_count,
             silent_ticks: 0,
         }
     }
 
-    /// Called at each tick with the number of reports so far and whether the agent has jobs.
+    /// Called at each tick with the number of received frames so far and whether the agent has jobs.
     /// Returns whether the agent has been silent for too long.
-    fn tick(&mut self, message_count: u64, has_jobs: bool) -> bool {
-        self.silent_ticks = if message_count == self.message_count && has_jobs {
+    pub fn tick(&mut self, frame_count: u64, has_jobs: bool) -> bool {
+        self.silent_ticks = if frame_count == self.frame_count && has_jobs {
             self.silent_ticks + 1
         } else {
             0
         };
-        self.message_count = message_count;
+        self.frame_count = frame_count;
         self.silent_ticks >= SILENT_CHECKS_UNTIL_AGENT_DEAD
     }
 }
@@ -247,24 +246,24 @@ impl AgentSilenceDetector {
 async fn detect_failure(
     shared: &AgentPoolShared,
     agent: &NodeId,
-    message_count: &AtomicU64,
+    connection: &PeerConnection,
     tripwire: &AgentLivenessTripwire,
 ) -> &'static str {
-    let mut silence = AgentSilenceDetector::new(message_count.load(Relaxed));
+    let mut silence = AgentSilenceDetector::new(connection.received_frames());
     loop {
         tokio::select! {
             () = tokio::time::sleep(AGENT_SILENCE_CHECK_INTERVAL) => {
-                if silence.tick(message_count.load(Relaxed), shared.registry.jobs_in_flight(agent) > 0) {
-                    return "it has jobs and does not report";
+                if silence.tick(connection.received_frames(), shared.registry.jobs_in_flight(agent) > 0) {
+                    return "it has jobs and sends nothing";
                 }
             }
             () = tripwire.wait_until_broken() => {
                 // Messages that the agent sent before it failed may still arrive. An agent that is alive reports when
                 // its tripwire breaks.
                 tokio::time::sleep(AGENT_CRASH_MESSAGE_DRAIN_DELAY).await;
-                let before = message_count.load(Relaxed);
+                let before = connection.received_frames();
                 tokio::time::sleep(AGENT_CRASH_CONFIRMATION_TIMEOUT).await;
-                if message_count.load(Relaxed) == before {
+                if connection.received_frames() == before {
                     // An agent also drops its tripwire if this controller was silent for too long.
                     return "its process died or it ended the session";
                 }
@@ -369,12 +368,12 @@ mod tests {
             // which it mostly has.
             ticks in prop::collection::vec((prop_oneof![4 => Just(0), 1 => 1..3_u64], prop::bool::weighted(0.9)), 0..80),
         ) {
-            let (mut silence, mut message_count) = (AgentSilenceDetector::new(7), 7);
+            let (mut silence, mut frame_count) = (AgentSilenceDetector::new(7), 7);
             for at in 0..ticks.len() {
-                message_count += ticks[at].0;
+                frame_count += ticks[at].0;
                 let last = &ticks[(at + 1).saturating_sub(SILENT_CHECKS_UNTIL_AGENT_DEAD as usize)..=at];
                 let dead = last.len() == SILENT_CHECKS_UNTIL_AGENT_DEAD as usize && last.iter().all(|(reports, busy)| *reports == 0 && *busy);
-                prop_assert_eq!(silence.tick(message_count, ticks[at].1), dead, "tick {}", at);
+                prop_assert_eq!(silence.tick(frame_count, ticks[at].1), dead, "tick {}", at);
             }
         }
     }

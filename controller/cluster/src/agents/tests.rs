@@ -245,13 +245,60 @@ async fn a_stream_that_ends_early_or_is_lost_is_a_failure_that_may_be_retried() 
 }
 
 #[tokio::test]
-async fn a_dropped_stream_is_seen_by_the_agent() {
+async fn the_agent_tells_a_dropped_stream_from_a_detached_one() {
     let pair = pair().await;
-    let stream = pair.roster.submit(job(), &[], None).await.unwrap();
+    for departure in [
+        quic::ReaderDeparture::Released,
+        quic::ReaderDeparture::Detached,
+    ] {
+        let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
+        let (_, mut tx, _rx) = pair.accept_job().await;
+        if departure == quic::ReaderDeparture::Detached {
+            stream.detach();
+        }
+        drop(stream);
+        let seen = within("the departure", quic::reader_departure(&mut tx)).await;
+        assert_eq!((seen, pair.in_flight()), (departure, 0));
+    }
+}
+
+#[tokio::test]
+async fn tokens_that_have_piled_up_come_in_order_and_let_other_tasks_run() {
+    let pair = pair().await;
+    let mut stream = pair.roster.submit(job(), &[], None).await.unwrap();
     let (_, mut tx, _rx) = pair.accept_job().await;
-    drop(stream);
-    within("the cancellation", quic::stopped(&mut tx)).await;
-    assert_eq!(pair.in_flight(), 0);
+    let mut sent = 0;
+    for count in (1..300).chain([4000, 1]) {
+        tx.enqueue(&JobEvent::Tokens {
+            position: sent,
+            tokens: Vec::from_iter(sent..sent + count),
+            logprobs: Vec::new(),
+        });
+        sent += count;
+    }
+    tx.send(&done()).await.unwrap();
+
+    let mut received = Vec::new();
+    let mut tokens_without_yield = 0;
+    loop {
+        let Some(event) = futures_util::FutureExt::now_or_never(stream.next()) else {
+            tokens_without_yield = 0;
+            tokio::task::yield_now().await;
+            continue;
+        };
+        let Ok(JobEvent::Tokens {
+            position, tokens, ..
+        }) = event
+        else {
+            assert_eq!(event, Ok(done()));
+            break;
+        };
+        assert_eq!(position as usize, received.len());
+        tokens_without_yield += tokens.len();
+        assert!(tokens_without_yield <= 64);
+        received.extend(tokens);
+    }
+    assert_eq!(received, Vec::from_iter(0..sent));
 }
 
 #[tokio::test]

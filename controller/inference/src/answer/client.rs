@@ -100,6 +100,14 @@ impl ClientSink {
         Self::Streaming(stream)
     }
 
+    /// Whether the whole answer stays in memory until its end.
+    pub fn keeps_answer(&self) -> bool {
+        match self {
+            ClientSink::NonStreaming { .. } => true,
+            ClientSink::Streaming(stream) => stream.event_writer.keeps_answer(),
+        }
+    }
+
     /// Waits until the client has disconnected. Cancellation-safe.
     pub async fn disconnected(&mut self) {
         match self {
@@ -141,6 +149,12 @@ impl ClientSink {
             }
         }
         Ok(())
+    }
+
+    /// Whether the client has received events of a choice, in an earlier stream, that this one has not come to yet.
+    pub fn is_ahead(&self, choice: u32) -> bool {
+        let choice = choice as usize;
+        matches!(self, ClientSink::Streaming(stream) if stream.event_counts[choice] < stream.cursor.received_events[choice])
     }
 
     /// Discards the text of a choice. Returns false if some of it was sent.

@@ -4,7 +4,9 @@
 //! long, the job is sent to another replica as soon as one is ready, and continues after the last token that has
 //! arrived. All choices are polled in rotation, so a fast one cannot starve the others.
 
+mod memory;
 mod planned_stop;
+mod takeover;
 mod waiting;
 
 use std::future::poll_fn;
@@ -19,8 +21,9 @@ use izar_cluster::agents::{JobEventStream, JobLostError};
 use izar_cluster::metrics::{Counter, Histogram};
 use izar_common::chat::{FinishReason, JobEvent, JobTask, TokenUsage, WorkerJob};
 use izar_common::draft::DraftTokenCounts;
-use izar_common::id::{NumericsId, WorkerId};
+use izar_common::id::{NodeId, NumericsId, WorkerId};
 use izar_common::wire::Extensible;
+use izar_common::wire::faults::JOB_UNREAD_REASON;
 use izar_state::filter::FilterFindings;
 use izar_state::turns::TurnAnswerAuditDetails;
 use tokio::time::Instant;
@@ -42,6 +45,7 @@ use crate::error::Error;
 use crate::generation::{
     AnswerWordFilter, ChoiceGeneration, JobEnd, MAX_JOB_ATTEMPTS, OutputProcessingSettings,
 };
+use crate::memory::AnswerMemory;
 use crate::output::ChoiceEnding;
 use crate::running_turns::RunningTurnHandle;
 
@@ -70,7 +74,9 @@ pub async fn pump_tokens(
     let mut pump = TokenPump::new(inference, request, running_turn, job_streams, token_source);
     client.set_numerics(pump.numerics());
     let silence_timeout = inference.limits.worker_silence_timeout();
-    let mut abort = pin!(inference.abort.cancelled());
+    // Polling a token takes its lock, which all streams would share.
+    let mut abort = pin!(inference.abort.child_token().cancelled_owned());
+    let mut memory = AnswerMemory::beside(&request.resources.memory);
     let mut tick = pin!(tokio::time::sleep_until(
         pump.keep_alive_and_next_tick(client, silence_timeout)
     ));
@@ -133,6 +139,9 @@ pub async fn pump_tokens(
             return (PendingTurnOutcome::Cancelled, pump.totals());
         }
         if let Some(pending_outcome) = pending_outcome {
+            return (pending_outcome, pump.totals());
+        }
+        if let Err(pending_outcome) = pump.reserve_memory(&mut memory, client).await {
             return (pending_outcome, pump.totals());
         }
         if tick.is_elapsed() || std::mem::take(&mut pump.failover_started) {
@@ -242,6 +251,10 @@ struct RunningChoice<'a> {
     numerics: Option<NumericsId>,
     /// The client has received a part of it in an earlier stream.
     is_resumed: bool,
+    /// The agent of its newest job.
+    agent: Option<NodeId>,
+    /// That job had been stopped because nobody read it, so the next one is no failover.
+    was_stopped: bool,
     /// Workers that have failed since the last token.
     failed_workers: Vec<WorkerId>,
     /// Planned work has stopped one of them.
@@ -307,6 +320,13 @@ impl RunningChoice<'_> {
         let has_begun = !self.generation.tokens_from_workers().is_empty() || self.vector_count > 0;
         self.numerics
             .filter(|_| self.is_resumed || has_begun || request.must_repeat_exactly())
+    }
+
+    /// An external engine cannot start a grammar in its middle.
+    fn can_continue_in_new_job(&self, request: &AdmittedRequest) -> bool {
+        request.model.engine.external.is_none()
+            || request.job_spec.sampling.grammar.is_none()
+            || self.token_count == 0
     }
 
     fn is_running(&self) -> bool {
@@ -403,6 +423,10 @@ impl<'a> TokenPump<'a> {
         let mut is_inexact = false;
         let running_choice = |(choice_index, (numerics, source))| {
             let initial_numerics = request.delivery.cursor.numerics;
+            let agent = match &source {
+                ChoiceEventSource::Worker(stream) => Some(stream.agent.clone()),
+                _ => None,
+            };
             let mut running_choice = RunningChoice {
                 index: choice_index,
                 source,
@@ -420,6 +444,8 @@ impl<'a> TokenPump<'a> {
                 numerics: initial_numerics,
                 is_resumed: initial_numerics.is_some()
                     && request.delivery.cursor.received_events[choice_index as usize] > 0,
+                agent,
+                was_stopped: false,
                 failed_workers: Vec::new(),
                 is_stopped_by_plan: false,
                 failed_live_workers: Vec::new(),
@@ -598,6 +624,15 @@ impl<'a> TokenPump<'a> {
             );
             choice.source = ChoiceEventSource::Resubmitting(Box::pin(submission));
             return None;
+        }
+        if let Err(JobLostError(reason)) = &event {
+            if let Err(error) = self.check_repeatable(index, client) {
+                return Some(PendingTurnOutcome::Failed(error));
+            }
+            if reason == JOB_UNREAD_REASON {
+                self.continue_stopped_job(index, client);
+                return None;
+            }
         }
         if let Ok(JobEvent::Progress(stage)) = event {
             self.handle_progress(index, stage, now);
@@ -793,8 +828,7 @@ impl<'a> TokenPump<'a> {
         }
     }
 
-    /// An external engine cannot start a grammar in its middle. So such a choice starts over, unless the
-    /// client has seen a part of it.
+    /// A choice that no new job can continue starts over, unless the client has seen a part of it.
     fn restart_if_needed(
         &mut self,
         index: usize,
@@ -803,10 +837,7 @@ impl<'a> TokenPump<'a> {
     ) -> Result<(), Error> {
         let request = self.request;
         let choice = &mut self.choices[index];
-        if request.model.engine.external.is_none()
-            || request.job_spec.sampling.grammar.is_none()
-            || choice.token_count == 0
-        {
+        if choice.can_continue_in_new_job(request) {
             return Ok(());
         }
         if attempt > MAX_JOB_ATTEMPTS
@@ -889,8 +920,16 @@ impl<'a> TokenPump<'a> {
             &stream.worker,
             stream.decision.as_ref(),
         );
+        let choice = &mut self.choices[index];
+        if let Some(older) = choice.agent.replace(stream.agent.clone())
+            && older != stream.agent
+        {
+            let turn = self.request.ctx.turn_id;
+            (self.inference.agents).supersede_job(older, turn, choice.index);
+        }
         // A job that only had to wait for its adapter has not moved.
-        self.details.failovers += u32::from(stream.decision.is_some());
+        let was_stopped = std::mem::take(&mut choice.was_stopped);
+        self.details.failovers += u32::from(stream.decision.is_some() && !was_stopped);
         record_agent(&mut self.details, &stream);
         if self.request.must_repeat_exactly()
             && stream.numerics != self.request.delivery.cursor.numerics

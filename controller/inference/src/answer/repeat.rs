@@ -76,6 +76,14 @@ pub(super) fn no_exact_replica() -> Error {
     Error::NoReplica { reason }
 }
 
+/// The error if no replica can repeat an answer, and its tokens are gone.
+pub(super) fn answer_not_kept() -> Error {
+    let reason = "it was computed by replicas with different or unrepeatable numerics, and no agent has it any more";
+    Error::AnswerLost {
+        reason: reason.to_owned(),
+    }
+}
+
 /// Looks for the answer of the first request.
 pub(super) async fn find_first_answer(
     inference: &InferenceService,
@@ -164,10 +172,7 @@ async fn attach_or_recompute(
         return Ok(stream);
     }
     if request.delivery.cursor.numerics == Some(NumericsId::NOT_REPRODUCIBLE) {
-        let reason = "it was computed by replicas with different or unrepeatable numerics, and no agent has it any more";
-        return Err(Error::AnswerLost {
-            reason: reason.to_owned(),
-        });
+        return Err(answer_not_kept());
     }
     let stream = submit_choice(inference, request, choice).await?;
     if stream.numerics != request.delivery.cursor.numerics {

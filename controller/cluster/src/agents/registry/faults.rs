@@ -10,10 +10,12 @@ use izar_common::chat::JobEvent;
 use izar_common::id::{NodeId, TurnId, WorkerId};
 use izar_common::quic::{self, PeerConnection};
 use izar_common::wire::Extensible;
+use izar_common::wire::agent::JOB_TAKEOVER_GRACE_PERIOD;
 use izar_common::wire::faults::{
-    RequestRetryFingerprint, WorkerCrash, WorkerFaultCommand, WorkerFaultReport,
+    RequestRetryFingerprint, SupersededJob, WorkerCrash, WorkerFaultCommand, WorkerFaultReport,
 };
 use izar_common::wire::handshake::StreamKind;
+use izar_common::wire::level::FEATURE_LEVEL_6;
 use izar_common::{clock, probe};
 use izar_scheduler::capacity;
 use izar_scheduler::fleet::AgentView;
@@ -36,6 +38,7 @@ impl AgentRegistry {
         if state.sessions.get(agent).map(PeerConnection::stable_id) == Some(connection.stable_id())
         {
             state.fleet.handle_faults(agent, faults);
+            self.capacity_signals.wake(|_| true);
         }
     }
 
@@ -164,6 +167,25 @@ impl AgentRegistry {
                 });
             }
             state.outliers.mark_ejected(&mut state.fleet);
+        }
+    }
+
+    /// Tells an agent that a newer attempt at its job runs elsewhere. An agent that was given up learns it when it is
+    /// back, if it may still have the job by then.
+    pub async fn supersede_job(&self, agent: NodeId, turn: TurnId, choice: u32) {
+        let connected = async {
+            loop {
+                let session_added = self.session_added.notified();
+                match self.connection(&agent) {
+                    Some(connection) if connection.close_reason().is_none() => return connection,
+                    _ => session_added.await,
+                }
+            }
+        };
+        let connected = tokio::time::timeout(2 * JOB_TAKEOVER_GRACE_PERIOD, connected).await;
+        if connected.is_ok_and(|connection| connection.level() >= FEATURE_LEVEL_6) {
+            let job = Extensible(SupersededJob { turn, choice });
+            (self.send_remedy(agent, WorkerFaultCommand::Supersede(job))).await;
         }
     }
 
