@@ -41,12 +41,15 @@ fn parse_vllm(text: &str) -> Option<EngineMetrics> {
         let value = labels.find_map(|pair| pair.strip_prefix(label)?.strip_prefix('='))?;
         value.trim_matches('"').parse().ok()
     };
-    let blocks = cache_config("num_gpu_blocks").zip(cache_config("block_size"));
+    // Older releases state only blocks. Their product is far too small for a model with several kinds of cache, such as
+    // DeepSeek-V4, whose `block_size` is that of the smallest kind.
+    let in_blocks = || cache_config("num_gpu_blocks")?.checked_mul(cache_config("block_size")?);
+    let stated_tokens = cache_config("kv_cache_size_tokens").filter(|tokens| *tokens > 0);
     Some(EngineMetrics {
         running: gauge(text, "vllm:num_requests_running")? as u32,
         waiting: gauge(text, "vllm:num_requests_waiting")? as u32,
         cache_usage: gauge(text, "vllm:kv_cache_usage_perc")?.clamp(0.0, 1.0),
-        cache_tokens: blocks.and_then(|(count, tokens)| count.checked_mul(tokens)),
+        cache_tokens: stated_tokens.or_else(in_blocks),
     })
 }
 
@@ -113,6 +116,19 @@ sglang:max_total_num_tokens 1600"#;
         assert_eq!(parse_sglang(sglang), expected);
         assert_eq!(parse_vllm(sglang), None);
         assert_eq!(parse_sglang(r#"{"version": "1"}"#), None);
+    }
+
+    #[test]
+    fn the_size_that_vllm_states_counts_more_than_its_blocks() {
+        for (stated, expected) in [("1394221", 1_394_221), ("None", 71_612), ("0", 71_612)] {
+            let text = format!(
+                r#"vllm:num_requests_running 0
+vllm:num_requests_waiting 0
+vllm:kv_cache_usage_perc 0
+vllm:cache_config_info{{block_size="4",kv_cache_size_tokens="{stated}",num_gpu_blocks="17903"}} 1.0"#
+            );
+            assert_eq!(parse_vllm(&text).unwrap().cache_tokens, Some(expected));
+        }
     }
 
     proptest! {
