@@ -23,9 +23,6 @@ use crate::error::Error;
 pub const JOB_RETRY_BACKOFF: [Duration; 2] =
     [Duration::from_millis(20), Duration::from_millis(250)];
 
-/// How often a job that has no replica to run on looks for one.
-const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 /// How long a request without output waits for a replica, if the client's retry would get a fall-back.
 const REPLICA_TIMEOUT_WITH_FALLBACK: Duration = Duration::from_secs(10);
 
@@ -214,11 +211,14 @@ pub async fn resubmit(
     } else {
         timeout
     };
-    let watch = Some(crash_watch(inference, request));
+    let watch = crash_watch(inference, request);
+    let choice = job.choice;
+    let prepared = inference.agents.prepare(job);
+    let mut capacity = inference.agents.watch_capacity(request.deployment());
     loop {
         match inference
             .agents
-            .submit_avoiding(job.clone(), &failed_workers, watch)
+            .submit_prepared(&prepared, choice, &failed_workers, watch)
             .await
         {
             // A replica is on its way, so the job must not fail because the model takes long to load.
@@ -233,6 +233,6 @@ pub async fn resubmit(
             ) if began.elapsed() < timeout => {}
             submitted => return Ok(Box::new(submitted?)),
         }
-        tokio::time::sleep(REPLICA_POLL_INTERVAL).await;
+        capacity.changed(Some(began + timeout)).await;
     }
 }
