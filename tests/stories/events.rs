@@ -146,11 +146,10 @@ fn a_lost_agent_with_work_and_an_exhausted_memory_budget_appear_in_the_journal()
             .extend(more.as_object().unwrap().clone());
         body
     };
-    // Memory is reserved for the whole answer before it begins: 8 choices with log-probabilities
-    // for each token.
+    // Eight such choices with log-probabilities could never fit.
     let most = json!({ "max_tokens": 20_000, "n": 8, "logprobs": true });
     let refused = client.post(CHAT, &body(most)).unwrap();
-    assert_eq!(refused.status, 503, "{}", refused.text());
+    assert_eq!(refused.status, 400, "{}", refused.text());
     let told = journal.wait(events::MEMORY_REFUSED, |_| true);
     assert_eq!(told["LIMIT_MIB"], "64", "{told:?}");
 

@@ -65,11 +65,10 @@ pub struct ApiLimits {
     /// status 503. Default 8192.
     pub turns: usize,
     /// Memory that all requests together may use, in bytes. Bodies count three times their size,
-    /// requests 24 KiB plus 8 bytes for each token of the prompt and 4 for each possible token of
-    /// the answer, prompts 128 times their size while they are tokenized; answers count until
-    /// clients accept them. When it is used up, new requests get status 503, and clients that lag
-    /// behind are disconnected. A tenant may use as much as it leaves free, a key half of that;
-    /// beyond it, their requests get status 429. Default 1073741824, at least 67108864.
+    /// requests 24 KiB plus 8 bytes for each token of the prompt, and prompts 128 times their size
+    /// while they are tokenized. Answers count as they grow, and until clients accept them. New
+    /// requests get status 429 beyond a key's third or a tenant's half, and 400 if they could
+    /// never fit. Default 1073741824, at least 67108864.
     pub memory_bytes: usize,
     /// Memory for the cache of all search indexes, in bytes. What does not fit is read from disk again.
     /// Default 2147483648.

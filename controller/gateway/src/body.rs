@@ -259,7 +259,7 @@ mod tests {
             let pieces = (0..n).map(|_| Ok::<_, std::io::Error>(Bytes::from_static(b"abc")));
             Body::from_stream(futures_util::stream::iter(pieces))
         };
-        let memory = || memory::test_reservation(45);
+        let memory = || memory::test_reservation(30);
         assert_eq!(
             read_all(&mut pieces(3), &limits, memory(), None)
                 .await

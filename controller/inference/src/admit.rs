@@ -214,7 +214,7 @@ impl InferenceService {
         request: InferenceRequest,
     ) -> Result<usize, Error> {
         let field = request.prompt_field;
-        let (mut model, prompt, memory) = self.preview_prompt(caller, request).await?;
+        let (mut model, prompt, _memory) = self.preview_prompt(caller, request).await?;
         model.context_len = u32::MAX;
         let prompt = Arc::new(prompt);
         let max_prompt_tokens = model.context_len as usize;
@@ -225,7 +225,6 @@ impl InferenceService {
             field,
             max_prompt_tokens,
             &caller.key.id,
-            &memory,
         )
         .await?;
         Ok(tokens.len())

@@ -20,12 +20,12 @@ pub struct MemoryAndThreadBudget {
 
 impl MemoryAndThreadBudget {
     /// Runs CPU-heavy work for an API key on a separate thread, once one is free. No tenant can use all threads.
-    /// Returns `None` if the work panicked. `memory` stays reserved until the work ends, even if the client has left by
-    /// then.
+    /// Returns `None` if the work panicked. It also waits for `scratch_bytes` of memory, which stay reserved until the
+    /// work ends, even if the client has left by then.
     pub async fn run_blocking<T: Send + 'static>(
         &self,
         key: &ApiKeyId,
-        memory: Option<(MemoryReservation, usize)>,
+        scratch_bytes: Option<usize>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<Option<T>, Error> {
         let tenant = self.config().keys.get(key).map(|key| key.tenant.clone());
@@ -33,9 +33,10 @@ impl MemoryAndThreadBudget {
             .pools
             .acquire_preprocessing(&tenant.ok_or(Error::InvalidApiKey)?, key)
             .await?;
-        let memory = memory
-            .map(|(mut reservation, bytes)| reservation.grow(bytes).map(|()| reservation))
-            .transpose()?;
+        let memory = match scratch_bytes {
+            Some(bytes) => Some(self.memory.reserve_scratch(bytes).await?),
+            None => None,
+        };
         let result = spawn_blocking(move || {
             let result = work();
             drop((thread_permit, memory));

@@ -52,8 +52,12 @@ pub enum Error {
     OutOfScope { what: String },
     #[error("{reason}; retry in {retry_after_s} s")]
     RateLimited { reason: String, retry_after_s: u32 },
-    #[error("{reason}; the quota resets in {retry_after_s} s")]
-    QuotaExhausted { reason: String, retry_after_s: u32 },
+    #[error("{reason}; the quota resets at {resets_at}")]
+    QuotaExhausted {
+        reason: String,
+        resets_at: String,
+        retry_after_s: u32,
+    },
     #[error(
         "the tenant's conversations and files are at their limit of {mib} MiB; delete some, or start a new conversation with `store` set to false"
     )]
@@ -678,6 +682,12 @@ impl From<MemoryBudgetError> for Error {
         match full {
             MemoryBudgetError::ServerFull => Error::Overloaded,
             MemoryBudgetError::ShareFull => Error::MemoryShareExhausted,
+            MemoryBudgetError::RequestTooLarge { max_mib } => Error::Invalid {
+                field: None,
+                message: format!(
+                    "the request needs more than {max_mib} MiB of memory; send less, ask for a shorter answer, or ask an operator to raise limits.memory_bytes"
+                ),
+            },
             MemoryBudgetError::FileTooLarge { max_mib } => Error::invalid(
                 "file",
                 format!(

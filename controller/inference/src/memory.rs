@@ -5,15 +5,24 @@
 //! No client can use up the budget for the others: a tenant may hold at most as much as is still
 //! free, and each of its keys half as much. So a single key gets at most a third of the budget, and
 //! some of it stays free however many tenants take all they can.
+//!
+//! Two kinds of memory have rules of their own. A running answer reserves as it grows, and may go on where new requests
+//! are refused (`answer`). Memory for a short computation is waited for, and counts against nobody's share.
+
+mod answer;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use izar_common::clock::wall_ms;
 use izar_common::events;
 use izar_common::id::{ApiKeyId, TenantId};
+use tokio::sync::{Notify, Semaphore};
+
+pub use answer::{AnswerMemory, answer_bytes_per_token};
 
 /// What a turn needs besides its tokens: tasks, the stream to the agent, the first buffer of its
 /// answer.
@@ -29,11 +38,8 @@ pub const TOKENIZER_BYTES_PER_INPUT_BYTE: usize = 128;
 /// Memory for each token of the prompt: one copy in the request, one in the job that is sent.
 pub const MEMORY_BYTES_PER_PROMPT_TOKEN: usize = 8;
 
-/// Memory for each token of the answer. Tokens are kept in case the answer has to continue on
-/// another worker.
-pub const MEMORY_BYTES_PER_ANSWER_TOKEN: usize = 4;
-/// Memory for each token of the answer, with the log-probabilities of all alternatives.
-pub const MEMORY_BYTES_PER_LOGPROBS_TOKEN: usize = 512;
+/// The longest wait for memory that others are about to return.
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The share of the budget that one document or training file may take: a little less than a key's third.
 const MAX_FILE_MEMORY_PERCENT: usize = 30;
@@ -51,11 +57,24 @@ const IDLE_MEMORY_ACCOUNT_SWEEP_THRESHOLD: usize = 1024;
 /// The memory budget that all requests share.
 #[derive(Debug)]
 pub struct MemoryBudget {
-    used_bytes: AtomicUsize,
+    /// Accounts grow only under this lock.
+    usage: Mutex<MemoryUsage>,
     limit_bytes: usize,
+    /// Notified whenever memory is returned.
+    freed: Notify,
+    /// One permit: see [`AnswerMemory`].
+    overdraft: Arc<Semaphore>,
     accounts: Mutex<MemoryAccountTable>,
     /// When a refusal was last logged, in Unix milliseconds.
     last_warned_ms: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct MemoryUsage {
+    /// What the accounts hold.
+    reserved_bytes: usize,
+    /// What every [`ScratchMemory`] holds.
+    scratch_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -74,6 +93,16 @@ struct MemoryAccount {
     tenant: Option<Arc<MemoryAccount>>,
 }
 
+/// How much a reservation may take of what is free.
+#[derive(Debug, Clone, Copy)]
+enum MemoryShare {
+    /// A tenant gets up to half of the budget, and a key a third.
+    NewRequest,
+    /// A tenant gets up to two thirds.
+    RunningAnswer,
+    Everything,
+}
+
 /// Why there is no memory for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemoryBudgetError {
@@ -83,6 +112,8 @@ pub enum MemoryBudgetError {
     ShareFull,
     /// A file needs more than it could get on an idle server.
     FileTooLarge { max_mib: usize },
+    /// So does a request.
+    RequestTooLarge { max_mib: usize },
 }
 
 impl MemoryBudget {
@@ -92,8 +123,10 @@ impl MemoryBudget {
             ..MemoryAccountTable::default()
         });
         Arc::new(Self {
-            used_bytes: AtomicUsize::new(0),
+            usage: Mutex::default(),
             limit_bytes,
+            freed: Notify::new(),
+            overdraft: Arc::new(Semaphore::new(1)),
             accounts,
             last_warned_ms: AtomicU64::new(0),
         })
@@ -101,11 +134,67 @@ impl MemoryBudget {
 
     /// How many bytes requests hold now.
     pub fn used_bytes(&self) -> usize {
-        self.used_bytes.load(Relaxed)
+        let usage = self.usage();
+        usage.reserved_bytes + usage.scratch_bytes
+    }
+
+    fn usage(&self) -> MutexGuard<'_, MemoryUsage> {
+        self.usage
+            .lock()
+            .expect("no code panics while it holds this lock")
+    }
+
+    /// Reserves memory for a short computation, and waits while others hold it. Cancellation-safe.
+    pub async fn reserve_scratch(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Result<ScratchMemory, MemoryBudgetError> {
+        self.check_fits(bytes, self.limit_bytes / 3 * 2)?;
+        // Each leaves a quarter of what is free, for smaller ones and for requests that arrive meanwhile.
+        let fits_beside = |used: usize| bytes <= self.limit_bytes.saturating_sub(used) / 4 * 3;
+        let decided = self.retry_when_freed(|| {
+            let mut usage = self.usage();
+            if !fits_beside(usage.reserved_bytes) {
+                return Some(false);
+            }
+            fits_beside(usage.reserved_bytes + usage.scratch_bytes).then(|| {
+                usage.scratch_bytes += bytes;
+                true
+            })
+        });
+        if tokio::time::timeout(MEMORY_WAIT_TIMEOUT, decided).await != Ok(true) {
+            self.log_refusal();
+            return Err(MemoryBudgetError::ServerFull);
+        }
+        Ok(ScratchMemory {
+            budget: self.clone(),
+            bytes,
+        })
+    }
+
+    /// Calls `attempt` now, and again whenever memory is returned, until it has a result.
+    async fn retry_when_freed<T>(&self, mut attempt: impl FnMut() -> Option<T>) -> T {
+        loop {
+            let freed = self.freed.notified();
+            if let Some(result) = attempt() {
+                return result;
+            }
+            freed.await;
+        }
+    }
+
+    fn check_fits(&self, bytes: usize, max_bytes: usize) -> Result<(), MemoryBudgetError> {
+        if bytes <= max_bytes {
+            return Ok(());
+        }
+        self.log_refusal();
+        Err(MemoryBudgetError::RequestTooLarge {
+            max_mib: max_bytes >> 20,
+        })
     }
 
     /// Logs that a request was refused, if that was not logged recently.
-    fn log_refusal(&self, used: usize) {
+    fn log_refusal(&self) {
         let now = wall_ms();
         let last = self.last_warned_ms.load(Relaxed);
         let is_due = now.saturating_sub(last) >= MEMORY_REFUSAL_LOG_INTERVAL_MS;
@@ -116,7 +205,7 @@ impl MemoryBudget {
                 .compare_exchange(last, now, Relaxed, Relaxed)
                 .is_ok()
         {
-            log::warn!(message_id = events::MEMORY_REFUSED, used_mib = used >> 20, limit_mib = self.limit_bytes >> 20; "refusing requests: their memory budget is used up");
+            log::warn!(message_id = events::MEMORY_REFUSED, used_mib = self.used_bytes() >> 20, limit_mib = self.limit_bytes >> 20; "refusing requests for lack of memory");
         }
     }
 
@@ -162,23 +251,22 @@ impl MemoryAccountTable {
     }
 }
 
-/// How many bytes an account and its tenant hold.
-struct AccountMemoryUsage {
-    own_bytes: usize,
-    tenant_bytes: usize,
-}
-
 impl MemoryAccount {
-    /// Adds bytes, and returns the new usage.
-    fn add(&self, bytes: usize) -> AccountMemoryUsage {
-        let own_bytes = self.used_bytes.fetch_add(bytes, Relaxed) + bytes;
-        let tenant_bytes = self
-            .tenant
-            .as_ref()
-            .map_or(own_bytes, |tenant| tenant.add(bytes).own_bytes);
-        AccountMemoryUsage {
-            own_bytes,
-            tenant_bytes,
+    fn add(&self, bytes: usize) {
+        self.used_bytes.fetch_add(bytes, Relaxed);
+        if let Some(tenant) = &self.tenant {
+            tenant.add(bytes);
+        }
+    }
+
+    /// Whether a key may take `bytes` more, of the `free_bytes` that no account holds.
+    fn may_take(&self, bytes: usize, free_bytes: usize, share: MemoryShare) -> bool {
+        let after = |account: &Self| account.used_bytes.load(Relaxed) + bytes;
+        let tenant_bytes = after(self.tenant.as_deref().unwrap_or(self));
+        match share {
+            MemoryShare::NewRequest => tenant_bytes <= free_bytes && 2 * after(self) <= free_bytes,
+            MemoryShare::RunningAnswer => tenant_bytes <= 2 * (free_bytes - bytes),
+            MemoryShare::Everything => true,
         }
     }
 
@@ -210,20 +298,32 @@ impl MemoryReservation {
 
     /// Takes more of the budget. If there is not enough left, nothing changes.
     pub fn grow(&mut self, bytes: usize) -> Result<(), MemoryBudgetError> {
-        let used_before = self.budget.used_bytes.fetch_add(bytes, Relaxed);
-        let key_usage = self.account.add(bytes);
+        self.check_could_grow(bytes)?;
+        let grown = self.take(bytes, MemoryShare::NewRequest);
+        if grown == Err(MemoryBudgetError::ServerFull) {
+            self.budget.log_refusal();
+        }
+        grown
+    }
+
+    /// Fails if it could not take `bytes` more even on an idle server.
+    pub fn check_could_grow(&self, bytes: usize) -> Result<(), MemoryBudgetError> {
+        (self.budget).check_fits(self.bytes + bytes, self.budget.limit_bytes / 3)
+    }
+
+    fn take(&mut self, bytes: usize, share: MemoryShare) -> Result<(), MemoryBudgetError> {
+        let mut usage = self.budget.usage();
+        let free_bytes = self.budget.limit_bytes - usage.reserved_bytes;
+        if bytes + usage.scratch_bytes > free_bytes {
+            return Err(MemoryBudgetError::ServerFull);
+        }
+        if !self.account.may_take(bytes, free_bytes, share) {
+            return Err(MemoryBudgetError::ShareFull);
+        }
+        usage.reserved_bytes += bytes;
+        self.account.add(bytes);
         self.bytes += bytes;
-        let free_bytes = self.budget.limit_bytes.saturating_sub(used_before);
-        let error = if bytes > free_bytes {
-            self.budget.log_refusal(used_before);
-            MemoryBudgetError::ServerFull
-        } else if key_usage.tenant_bytes > free_bytes || 2 * key_usage.own_bytes > free_bytes {
-            MemoryBudgetError::ShareFull
-        } else {
-            return Ok(());
-        };
-        self.shrink(bytes);
-        Err(error)
+        Ok(())
     }
 
     /// Like [`MemoryReservation::grow`], for long work on a file. It leaves headroom for the key's requests.
@@ -250,7 +350,8 @@ impl MemoryReservation {
     pub fn shrink(&mut self, bytes: usize) {
         self.bytes -= bytes;
         self.account.sub(bytes);
-        self.budget.used_bytes.fetch_sub(bytes, Relaxed);
+        self.budget.usage().reserved_bytes -= bytes;
+        self.budget.freed.notify_waiters();
     }
 
     /// Returns everything to the budget.
@@ -265,6 +366,20 @@ impl MemoryReservation {
 impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.clear();
+    }
+}
+
+/// Memory for a short computation. It is returned when this is dropped.
+#[derive(Debug)]
+pub struct ScratchMemory {
+    budget: Arc<MemoryBudget>,
+    bytes: usize,
+}
+
+impl Drop for ScratchMemory {
+    fn drop(&mut self) {
+        self.budget.usage().scratch_bytes -= self.bytes;
+        self.budget.freed.notify_waiters();
     }
 }
 
@@ -295,15 +410,17 @@ pub fn large_test_reservation() -> MemoryReservation {
 
 /// A reservation that can grow to `bytes`, for tests.
 pub fn test_reservation(bytes: usize) -> MemoryReservation {
-    MemoryBudget::new(2 * bytes)
+    MemoryBudget::new(3 * bytes)
         .new_reservation(&"t".parse().expect("a name"), &"k".parse().expect("a name"))
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
-    fn open(memory: &Arc<MemoryBudget>, tenant: &str, key: &str) -> MemoryReservation {
+    pub(super) fn open(memory: &Arc<MemoryBudget>, tenant: &str, key: &str) -> MemoryReservation {
         memory.new_reservation(&tenant.parse().unwrap(), &key.parse().unwrap())
     }
 
@@ -318,7 +435,7 @@ mod tests {
         let memory = MemoryBudget::new(900);
         let mut key = open(&memory, "a", "a1");
         assert_eq!(
-            (take_all(&mut key), key.grow(1)),
+            (take_all(&mut key), key.new_for_same_key().grow(1)),
             (300, Err(MemoryBudgetError::ShareFull)),
             "a single key gets a third"
         );
@@ -329,11 +446,39 @@ mod tests {
         );
         let mut other = open(&memory, "b", "b1");
         assert!(other.grow(100).is_ok(), "other tenants have room");
-        assert_eq!(other.grow(900), Err(MemoryBudgetError::ServerFull));
+        assert_eq!(
+            other.grow(201),
+            Err(MemoryBudgetError::RequestTooLarge { max_mib: 0 })
+        );
         key.clear();
         assert_eq!(memory.used_bytes(), more.bytes + 100);
         drop((key, more, other));
         assert_eq!(memory.used_bytes(), 0);
+    }
+
+    #[tokio::test]
+    async fn scratch_memory_is_waited_for_and_takes_nobodys_share() {
+        let memory = MemoryBudget::new(900);
+        let first = memory.reserve_scratch(500).await.unwrap();
+        let mut second = std::pin::pin!(memory.reserve_scratch(400));
+        assert!(second.as_mut().now_or_never().is_none());
+        assert!(memory.reserve_scratch(10).await.is_ok());
+        let mut request = open(&memory, "t", "k");
+        assert_eq!(take_all(&mut request), 300);
+        assert_eq!(
+            open(&memory, "u", "other").grow(101),
+            Err(MemoryBudgetError::ServerFull)
+        );
+
+        drop(first);
+        drop(second.await.unwrap());
+        let refusal = async |bytes| memory.reserve_scratch(bytes).await.unwrap_err();
+        assert_eq!(refusal(600).await, MemoryBudgetError::ServerFull);
+        assert_eq!(
+            refusal(601).await,
+            MemoryBudgetError::RequestTooLarge { max_mib: 0 }
+        );
+        assert_eq!(memory.used_bytes(), 300);
     }
 
     #[test]

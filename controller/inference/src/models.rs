@@ -369,11 +369,13 @@ impl ModelResolver {
     }
 }
 
-/// The context length of a deployment: the model's own, or less if the operator has limited it.
+/// The context length of a deployment: the model's own, or less if the operator has limited it, or if no job could
+/// carry it.
 pub fn context_len(model: &RegisteredModel, deployment: &Deployment) -> u32 {
+    let longest = (model.manifest.context).min(izar_cluster::agents::MAX_JOB_TOKENS as u32);
     match deployment.engine.max_context {
-        0 => model.manifest.context,
-        limit => limit.min(model.manifest.context),
+        0 => longest,
+        limit => limit.min(longest),
     }
 }
 

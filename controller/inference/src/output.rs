@@ -239,6 +239,11 @@ pub trait StreamEventWriter: Send + Sync {
 
     /// Keeps the connection from looking dead. `choice` has not ended.
     fn keep_alive(&mut self, choice: u32, out: &mut BytesMut);
+
+    /// Whether the writer keeps the whole answer in memory.
+    fn keeps_answer(&self) -> bool {
+        false
+    }
 }
 
 /// Events that one choice can have in addition to those with text: its beginning and end, usage,

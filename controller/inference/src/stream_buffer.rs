@@ -120,7 +120,8 @@ impl StreamBufferWriter {
                 write(&mut state.buffer);
                 state.event_count += count;
                 let added_bytes = state.buffer.len().saturating_sub(covered_bytes);
-                is_full = added_bytes > 0 && state.reservation.grow(added_bytes).is_err();
+                is_full =
+                    added_bytes > 0 && state.reservation.grow_for_answer(added_bytes).is_err();
             }
             if is_full {
                 state.disconnect();

@@ -355,10 +355,7 @@ async fn list_events(deps: Arc<TuningRouteDeps>, request: AuthorizedRequest) -> 
     let item = job_from_path(&deps, &request)?;
     let log = read_log(&deps, &item).await?;
     let key_id = &request.caller.key.id;
-    let memory = (
-        deps.budget.new_reservation(&item.tenant, key_id),
-        TUNING_EVENT_LIST_BYTES_PER_STEP * log.steps.len(),
-    );
+    let memory = TUNING_EVENT_LIST_BYTES_PER_STEP * log.steps.len();
     let response = deps.budget.run_blocking(key_id, Some(memory), move || {
         events::list(&item, &log, &page)
     });

@@ -244,12 +244,8 @@ async fn run_offloaded(
     work: impl FnOnce() -> Result<Vec<u8>, Error> + Send + 'static,
 ) -> Result<Response<Body>, Error> {
     let key_id = &request.caller.key.id;
-    let memory = deps.budget.new_reservation(&request.caller.tenant, key_id);
-    let reservation = (memory, TOKENIZER_BYTES_PER_INPUT_BYTE * text_bytes);
-    let result = deps
-        .budget
-        .run_blocking(key_id, Some(reservation), work)
-        .await?;
+    let memory = TOKENIZER_BYTES_PER_INPUT_BYTE * text_bytes;
+    let result = deps.budget.run_blocking(key_id, Some(memory), work).await?;
     let json = result.unwrap_or_else(|| {
         let reason = "the text could not be converted".to_owned();
         Err(Error::Failed { reason })

@@ -224,7 +224,7 @@ async fn joined_response(
         } else {
             Some(NumericsId::NOT_REPRODUCIBLE)
         };
-        memory.grow(choices.iter().map(choice_memory_bytes).sum())?;
+        memory.grow_for_answer(choices.iter().map(choice_memory_bytes).sum())?;
         joined.choices.extend(choices);
         add_usage(&mut joined.usage, usage);
     }

@@ -272,7 +272,7 @@ pub(super) async fn while_connected<T>(
             output = &mut future => return Ok(output),
             () = client.disconnected() => return Err(PendingTurnOutcome::Cancelled),
             () = inference.abort.cancelled() => return Err(PendingTurnOutcome::Failed(Error::ShuttingDown)),
-            () = sleep_until(next_keep_alive), if !request.model.has_fallback() => {
+            () = sleep_until(next_keep_alive), if !request.model.has_fallback() || client.has_sent_status() => {
                 let now = Instant::now();
                 next_keep_alive = client.keep_alive_if_due(now).unwrap_or(now + WAITING_KEEP_ALIVE_DELAY);
             }

@@ -224,6 +224,10 @@ impl ResponsesEventWriter {
 }
 
 impl StreamEventWriter for ResponsesEventWriter {
+    fn keeps_answer(&self) -> bool {
+        true
+    }
+
     fn begin_choice(&mut self, _: u32, out: &mut BytesMut) {
         self.write_response_event("response.created", None, out);
         self.write_response_event("response.in_progress", None, out);
