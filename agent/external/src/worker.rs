@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::capabilities::TRIAL_JOB_ID;
@@ -43,6 +43,10 @@ pub const EXTERNAL_WORKER_SETUP_ENV: &str = "IZAR_EXTERNAL_ENGINE";
 
 /// The most frames, and the most events, that may wait. When a channel is full, its senders stop reading.
 const WORKER_CHANNEL_CAPACITY: usize = 512;
+/// An engine writes the tokens of a step to one connection after the other. With this many jobs, frames to the agent
+/// are `BUSY_FRAME_INTERVAL` apart, so that a token does not need a frame of its own.
+const MIN_BUSY_JOBS: usize = 64;
+const BUSY_FRAME_INTERVAL: Duration = Duration::from_millis(2);
 /// How often an engine with jobs is asked for its metrics, and one that has none.
 const METRICS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MISSING_METRICS_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -258,8 +262,17 @@ impl ExternalWorker<'_> {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sketch_tick = interval(MIN_PREFIX_SKETCH_INTERVAL);
         sketch_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut next_frame_at = None;
         loop {
             let mut events = Vec::new();
+            let next_events = async {
+                if let Some(at) = next_frame_at {
+                    sleep_until(at).await;
+                }
+                event_receiver
+                    .recv_many(&mut events, WORKER_CHANNEL_CAPACITY)
+                    .await
+            };
             let has_new_blocks = engine.prefix_cache().has_changed();
             let has_jobs = engine.progress().has_jobs();
             tokio::select! {
@@ -280,7 +293,10 @@ impl ExternalWorker<'_> {
                     }
                     _ => bail!("a second load"),
                 },
-                _ = event_receiver.recv_many(&mut events, WORKER_CHANNEL_CAPACITY) => {}
+                count = next_events => {
+                    let may_gather = jobs.len() >= MIN_BUSY_JOBS && count < WORKER_CHANNEL_CAPACITY;
+                    next_frame_at = may_gather.then(|| Instant::now() + BUSY_FRAME_INTERVAL);
+                }
                 _ = sketch_tick.tick(), if has_new_blocks => {
                     let sketch = engine.prefix_cache().take_sketch();
                     self.agent.send(&WorkerToAgent::Sketch(sketch)).await?;

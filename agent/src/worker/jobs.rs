@@ -5,6 +5,7 @@
 //! below) comes with a [`JobRequestIdentity`], so that its request is reported as a suspect if the worker crashes. If
 //! the worker fails such a job, the job gets its error only once a probe has shown that the worker still works.
 
+mod coalescing;
 mod inbox;
 mod meter;
 
@@ -48,6 +49,8 @@ pub struct WorkerJobTable {
     job_failed: Notify,
     /// Notified when a prompt has arrived or has been read.
     prefills_changed: Notify,
+    /// Notified when an inbox has got tokens, but its reader was not woken.
+    tokens_held: Notify,
     clock: Clock,
     max_jobs: usize,
     /// Isolates requests that are suspected of an earlier crash, for their first outputs. A weak suspect ([`CrashSuspicionLevel::Bystander`])
@@ -108,6 +111,7 @@ impl WorkerJobTable {
             outbox_filled: Notify::new(),
             job_failed: Notify::new(),
             prefills_changed: Notify::new(),
+            tokens_held: Notify::new(),
             clock: Clock(Box::new(clock)),
             max_jobs,
             isolation_permits: Arc::new(Semaphore::new(max_jobs)),
@@ -230,6 +234,8 @@ impl WorkerJobTable {
     pub fn deliver(&self, events: Vec<(u64, JobEvent)>) {
         let state = &mut *self.lock();
         let now = self.now();
+        let is_coalescing = coalescing::interval(state.meter.running_answers()).is_some();
+        let mut holds_tokens = false;
         for (id, event) in events {
             let Some(inbox) = state.inboxes.get(&id) else {
                 continue;
@@ -255,13 +261,24 @@ impl WorkerJobTable {
                 event,
                 JobEvent::Tokens { .. } | JobEvent::Embeddings { .. } | JobEvent::Done { .. }
             );
-            if is_output && state.meter.record_output(id, now) {
+            let is_first_output = is_output && state.meter.record_output(id, now);
+            if is_first_output {
                 self.prefills_changed.notify_one();
             }
-            if inbox.push_counted(event, &mut state.totals) {
+            let may_be_held = matches!(event, JobEvent::Tokens { .. } | JobEvent::Drafted(_));
+            let has_ended = inbox.push_counted(event, &mut state.totals);
+            if is_coalescing && may_be_held && !(is_first_output || has_ended || inbox.is_timed) {
+                holds_tokens = true;
+            } else {
+                inbox.filled.notify_one();
+            }
+            if has_ended {
                 state.inboxes.remove(&id);
                 state.meter.remove_job(id, now);
             }
+        }
+        if holds_tokens {
+            self.tokens_held.notify_one();
         }
     }
 
@@ -448,7 +465,7 @@ mod tests {
     use izar_common::wire::work::{JobProgress, JobStage, PendingPrefill};
     use izar_common::wire::{self, WireMessage};
 
-    fn job(max_tokens: u32, delivered: usize) -> WorkerJob {
+    pub(super) fn job(max_tokens: u32, delivered: usize) -> WorkerJob {
         let sampling = SamplingOptions {
             max_tokens,
             ..SamplingOptions::default()
@@ -470,7 +487,7 @@ mod tests {
         }
     }
 
-    fn tokens(position: u32, tokens: &[TokenId]) -> JobEvent {
+    pub(super) fn tokens(position: u32, tokens: &[TokenId]) -> JobEvent {
         JobEvent::Tokens {
             position,
             tokens: tokens.to_vec(),
@@ -478,7 +495,7 @@ mod tests {
         }
     }
 
-    fn done() -> JobEvent {
+    pub(super) fn done() -> JobEvent {
         JobEvent::Done {
             finish: FinishReason::Stop,
             usage: TokenUsage::default(),

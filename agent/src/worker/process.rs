@@ -50,6 +50,10 @@ use super::jobs::WorkerJobTable;
 use super::tail::WorkerLogTail;
 use deadline::StartupDeadline;
 
+/// A worker that is faster than its agent always has another step ready. Tokio would let its reader go on for 128 of
+/// them, which can take seconds without a report.
+const MAX_EVENTS_WITHOUT_YIELD: usize = 1024;
+
 /// Without these variables, a worker of 0.5.0 reports no steps of starting up, no warnings and no progress. They are set
 /// only for a rollback: once that has replaced the program's file, a running agent starts workers of 0.5.0.
 const ROLLED_BACK_WORKER_ENV: [(&str, &str); 3] = [
@@ -312,12 +316,18 @@ impl WorkerProcess {
         let tx = &mut self.tx;
         let step_count = AtomicU64::new(0);
         let reading = async {
+            let mut events_without_yield = 0;
             loop {
                 match rx.next::<WorkerToAgent>().await {
                     Ok(Some(WorkerToAgent::Step { events, load })) => {
                         step_count.fetch_add(1, Relaxed);
+                        events_without_yield += events.len();
                         jobs.deliver(events);
                         on_load(load);
+                        if events_without_yield >= MAX_EVENTS_WITHOUT_YIELD {
+                            events_without_yield = 0;
+                            tokio::task::yield_now().await;
+                        }
                     }
                     Ok(Some(WorkerToAgent::Progress(progress))) => {
                         jobs.deliver_progress(progress.0)
@@ -360,6 +370,7 @@ impl WorkerProcess {
         let (reason, known_cause) = tokio::select! {
             ended = reading => ended,
             reason = writing => (reason, None),
+            never = jobs.release_held_tokens() => never,
             reason = until_stopped(pid, || check_interval(jobs)) => return (reason, WorkerExitCause::Terminated),
             reason = until_hung(jobs, &step_count, hang_detector), if computes_in_steps => return (reason + hang_reason_suffix, WorkerExitCause::Crashed),
         };

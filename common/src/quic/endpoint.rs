@@ -97,8 +97,9 @@ impl QuicEndpoint {
             .with_context(|| format!("bind the UDP address {addr}"))?;
         settings::enlarge_buffers(&socket);
         let server = settings::server(tls)?;
-        let runtime = Arc::new(quinn::TokioRuntime);
-        let quinn = quinn::Endpoint::new(settings::endpoint(tls), Some(server), socket, runtime)
+        let runtime = super::runtime::for_role(tls.identity().role);
+        let config = settings::endpoint(tls);
+        let quinn = quinn::Endpoint::new(config.clone(), Some(server), socket, runtime.clone())
             .with_context(|| format!("use the UDP address {addr}"))?;
         let local_addr = quinn.local_addr().context("ask for the bound address")?;
         let refusals = Arc::new(PeerRefusalLog::default());
@@ -116,7 +117,7 @@ impl QuicEndpoint {
         .abort_handle();
         let accept_queue = Mutex::new(accept_queue);
         Ok(Self(Arc::new(QuicEndpointShared {
-            ports: SourcePortPool::new(quinn, settings::endpoint(tls)).into(),
+            ports: SourcePortPool::new(quinn, config, runtime).into(),
             tls: tls.clone(),
             local_addr,
             refusals,

@@ -38,6 +38,7 @@ pub(super) struct SourcePortPool {
     /// The addresses that have not responded yet, or have responded on an ephemeral port.
     choices: BTreeMap<SocketAddr, SourcePortChoice>,
     config: quinn::EndpointConfig,
+    quinn_runtime: Arc<dyn quinn::Runtime>,
     /// Drives the listening port. A caller's own runtime may have a lower priority.
     runtime: Handle,
     is_closed: bool,
@@ -51,12 +52,17 @@ struct SourcePortChoice {
 }
 
 impl SourcePortPool {
-    pub(super) fn new(listening: quinn::Endpoint, config: quinn::EndpointConfig) -> Self {
+    pub(super) fn new(
+        listening: quinn::Endpoint,
+        config: quinn::EndpointConfig,
+        quinn_runtime: Arc<dyn quinn::Runtime>,
+    ) -> Self {
         Self {
             listening: Arc::new(listening),
             ephemeral: Vec::new(),
             choices: BTreeMap::new(),
             config,
+            quinn_runtime,
             runtime: Handle::current(),
             is_closed: false,
         }
@@ -130,7 +136,7 @@ impl SourcePortPool {
         settings::enlarge_buffers(&socket);
 
         let _runtime_guard = self.runtime.enter();
-        let runtime = Arc::new(quinn::TokioRuntime);
+        let runtime = self.quinn_runtime.clone();
         let endpoint = quinn::Endpoint::new(self.config.clone(), None, socket, runtime)?;
         let port = Arc::new(endpoint);
         self.ephemeral.push(port.clone());
@@ -148,7 +154,8 @@ mod tests {
 
     fn ports() -> SourcePortPool {
         let listening = quinn::Endpoint::client(address(0)).unwrap();
-        SourcePortPool::new(listening, quinn::EndpointConfig::default())
+        let runtime = Arc::new(quinn::TokioRuntime);
+        SourcePortPool::new(listening, quinn::EndpointConfig::default(), runtime)
     }
 
     #[tokio::test]

@@ -383,8 +383,9 @@ impl ConnectionAcceptor {
         let stream = RequestHeadTimeoutStream::new(stream, request_counts.clone(), header_timeout);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
 
-        let mut stop = pin!(self.stop.cancelled());
-        let mut abort = pin!(self.abort.cancelled());
+        // These are polled for every event of a stream. That takes a token's lock, which all connections would share.
+        let mut stop = pin!(self.stop.child_token().cancelled_owned());
+        let mut abort = pin!(self.abort.child_token().cancelled_owned());
         let mut is_stopping = false;
 
         // How many requests had been served when the connection was last found idle.

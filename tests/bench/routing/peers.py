@@ -38,11 +38,7 @@ async def round_robin(replicas: list[Replica]) -> AsyncIterator[Route]:
 async def smg(replicas: list[Replica]) -> AsyncIterator[Route]:
     """SGLang's router, as a proxy with its cache-aware policy."""
     port = free_port()
-    command = [sys.executable, "-m", "smg.launch_router", "--policy", "cache_aware", "--log-level", "error"]
-    command += ["--host", LOOPBACK, "--port", str(port)]
-    command += ["--prometheus-host", LOOPBACK, "--prometheus-port", str(free_port())]
-    command += ["--worker-startup-check-interval", "1", "--disable-tokenizer-autoload"]
-    command += ["--worker-urls", *(replica.url for replica in replicas)]
+    command = smg_command(port, [replica.url for replica in replicas])
 
     async def route(request: Request) -> Measurement:
         body = render(request, json_text)
@@ -106,6 +102,14 @@ def in_turn(targets: list[Target]) -> Route:
         return await post(next(turns), body, Measurement(request))
 
     return route
+
+
+def smg_command(port: int, engine_urls: list[str]) -> list[str]:
+    command = [sys.executable, "-m", "smg.launch_router", "--policy", "cache_aware", "--log-level", "error"]
+    command += ["--host", LOOPBACK, "--port", str(port)]
+    command += ["--prometheus-host", LOOPBACK, "--prometheus-port", str(free_port())]
+    command += ["--worker-startup-check-interval", "1", "--disable-tokenizer-autoload"]
+    return [*command, "--worker-urls", *engine_urls]
 
 
 def healthy_smg_workers(port: int) -> int:

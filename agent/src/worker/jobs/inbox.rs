@@ -5,7 +5,8 @@
 use std::sync::{Mutex, MutexGuard};
 
 use izar_common::chat::{
-    EmbeddingInputs, JobEvent, JobTask, MAX_EMBEDDING_DIMENSIONS, TokenId, TokenLogprobs, WorkerJob,
+    EmbeddingInputs, JobEvent, JobTask, MAX_EMBEDDING_DIMENSIONS, PriorityClass, TokenId,
+    TokenLogprobs, WorkerJob,
 };
 use izar_common::draft::DraftTokenCounts;
 use izar_common::probe;
@@ -31,6 +32,8 @@ pub struct JobEventInbox {
     /// The position at which the job came to this worker.
     start_position: u32,
     is_probe: bool,
+    /// Somebody times the job, so its reader gets every token at once.
+    pub is_timed: bool,
     has_grammar: bool,
 }
 
@@ -103,6 +106,7 @@ impl JobEventInbox {
             origin,
             start_position: next_position,
             is_probe: probe::is_probe(job),
+            is_timed: probe::is_probe(job) || job.class == PriorityClass::Urgent,
             has_grammar: job.sampling.grammar.is_some(),
         }
     }
@@ -143,15 +147,16 @@ impl JobEventInbox {
         self.filled.notify_one();
     }
 
-    /// Like [`JobEventInbox::push`], and adds the tokens that were read and written to `totals`.
+    /// Like [`JobEventInbox::push`], but adds the tokens that were read and written to `totals`, and leaves it to the
+    /// caller to wake the reader.
     pub fn push_counted(&self, event: JobEvent, totals: &mut WorkerWork) -> bool {
         let outputs = match &event {
             JobEvent::Tokens { tokens, .. } => tokens.len() as u32,
             JobEvent::Embeddings { vectors, .. } => vectors.len() as u32,
-            _ => return self.push(event),
+            _ => return self.lock().add(event),
         };
-        let has_ended = self.push(event);
         let mut pending = self.lock();
+        let has_ended = pending.add(event);
         totals.written_tokens += u64::from(outputs);
         totals.read_tokens += u64::from(std::mem::take(&mut pending.unread_tokens));
         pending.new_stage = None;
@@ -171,72 +176,16 @@ impl JobEventInbox {
             .expect("no panic while the lock is held")
     }
 
-    /// Adds an event and returns whether it was the last. Tokens or vectors that do not continue the
-    /// answer fail the job.
-    pub fn push(&self, event: JobEvent) -> bool {
-        let mut pending = self.lock();
-        let final_event = match event {
-            JobEvent::Tokens {
-                position,
-                tokens,
-                logprobs,
-            } => {
-                let logprobs_match = logprobs.len()
-                    == if pending.has_logprobs {
-                        tokens.len()
-                    } else {
-                        0
-                    };
-                if !pending.is_embedding
-                    && pending.accepts(position, tokens.len())
-                    && logprobs_match
-                {
-                    pending.next_position += tokens.len() as u32;
-                    pending.tokens.extend(tokens);
-                    pending.logprobs.extend(logprobs);
-                    None
-                } else {
-                    Some(invalid_output_failure("tokens"))
-                }
-            }
-            JobEvent::Embeddings { first, vectors } => {
-                let dimensions_fit = vectors
-                    .iter()
-                    .all(|vector| vector.len() <= MAX_EMBEDDING_DIMENSIONS);
-                if pending.is_embedding && pending.accepts(first, vectors.len()) && dimensions_fit {
-                    pending.next_position += vectors.len() as u32;
-                    pending.vectors.extend(vectors);
-                    None
-                } else {
-                    Some(invalid_output_failure("embeddings"))
-                }
-            }
-            JobEvent::Drafted(drafted) => {
-                pending.drafted += *drafted;
-                None
-            }
-            hit @ JobEvent::CacheHit(_) => {
-                pending.cache_hit = Some(hit);
-                None
-            }
-            // Workers report progress in frames of their own.
-            JobEvent::Progress(_) => None,
-            JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
-                reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
-                retryable,
-            }),
-            JobEvent::Refused { reason } => Some(JobEvent::Refused {
-                reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
-            }),
-            done @ (JobEvent::Done { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_)) => Some(done),
-        };
-        let has_ended = final_event.is_some();
-        if has_ended {
-            pending.final_event = final_event;
-        }
-        drop(pending);
+    /// Adds an event, and wakes the reader.
+    pub fn push(&self, event: JobEvent) {
+        self.lock().add(event);
         self.filled.notify_one();
-        has_ended
+    }
+
+    pub fn wake_if_it_has_tokens(&self) {
+        if !self.lock().tokens.is_empty() {
+            self.filled.notify_one();
+        }
     }
 
     pub fn pop(&self) -> Option<JobEvent> {
@@ -275,6 +224,64 @@ impl JobEventInbox {
 }
 
 impl PendingJobOutput {
+    /// Adds an event and returns whether it was the last. Tokens or vectors that do not continue the
+    /// answer fail the job.
+    fn add(&mut self, event: JobEvent) -> bool {
+        let final_event = match event {
+            JobEvent::Tokens {
+                position,
+                tokens,
+                logprobs,
+            } => {
+                let logprobs_match =
+                    logprobs.len() == if self.has_logprobs { tokens.len() } else { 0 };
+                if !self.is_embedding && self.accepts(position, tokens.len()) && logprobs_match {
+                    self.next_position += tokens.len() as u32;
+                    self.tokens.extend(tokens);
+                    self.logprobs.extend(logprobs);
+                    None
+                } else {
+                    Some(invalid_output_failure("tokens"))
+                }
+            }
+            JobEvent::Embeddings { first, vectors } => {
+                let dimensions_fit = vectors
+                    .iter()
+                    .all(|vector| vector.len() <= MAX_EMBEDDING_DIMENSIONS);
+                if self.is_embedding && self.accepts(first, vectors.len()) && dimensions_fit {
+                    self.next_position += vectors.len() as u32;
+                    self.vectors.extend(vectors);
+                    None
+                } else {
+                    Some(invalid_output_failure("embeddings"))
+                }
+            }
+            JobEvent::Drafted(drafted) => {
+                self.drafted += *drafted;
+                None
+            }
+            hit @ JobEvent::CacheHit(_) => {
+                self.cache_hit = Some(hit);
+                None
+            }
+            // Workers report progress in frames of their own.
+            JobEvent::Progress(_) => None,
+            JobEvent::Failed { reason, retryable } => Some(JobEvent::Failed {
+                reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
+                retryable,
+            }),
+            JobEvent::Refused { reason } => Some(JobEvent::Refused {
+                reason: reason.chars().take(MAX_FAILURE_REASON_CHARS).collect(),
+            }),
+            done @ (JobEvent::Done { .. } | JobEvent::Tuned(_) | JobEvent::Lost(_)) => Some(done),
+        };
+        let has_ended = final_event.is_some();
+        if has_ended {
+            self.final_event = final_event;
+        }
+        has_ended
+    }
+
     /// Whether this many tokens or vectors may come next.
     fn accepts(&self, position: u32, count: usize) -> bool {
         let capacity = self.position_limit.saturating_sub(self.next_position) as usize;

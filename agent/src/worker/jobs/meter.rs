@@ -90,6 +90,10 @@ impl WorkMeter {
 
     /// Records that a job has output. Returns whether that was its first.
     pub fn record_output(&mut self, job_id: u64, now: Instant) -> bool {
+        // Every token comes here, and must not search thousands of waiting prompts.
+        if self.answer_starts.contains_key(&job_id) {
+            return false;
+        }
         let Some(index) = self.position(job_id) else {
             return false;
         };
@@ -113,6 +117,11 @@ impl WorkMeter {
                 self.reading = (!self.prompts.is_empty()).then(|| ReadingStretch::new(now));
             }
         }
+    }
+
+    /// How many jobs have had output, and have not ended.
+    pub fn running_answers(&self) -> usize {
+        self.answer_starts.len()
     }
 
     /// Fills in its part of a report.
