@@ -139,7 +139,6 @@ export default {
   "answer {0}": "输出 {0}",
   "Controller": "控制器",
   "Legal hold": "法律保全",
-  "read": "读取",
   "Audit records remain, and so do the full texts in them.": "审计记录及其中的请求和回答全文仍会保留。",
   "Audit records remain.": "审计记录仍会保留。",
   "Back": "上一步",
@@ -289,8 +288,8 @@ export default {
   "Figures are for this site's last ten minutes. A request is passed on if its model cannot take it.":
     "以上为本站点最近 10 分钟的数据。“转出”是因该模型无法接收而转给其他模型的请求。",
   "Files on the controller": "控制器上的文件",
-  "Files that you keep stay in the project, and are listed under Unused files.":
-    "保留的文件仍属于本项目，可在“未使用的文件”中查看。",
+  "Earlier versions are erased. Files that you keep stay in the project, under Unused files.":
+    "历史版本将被擦除。保留的文件仍属于本项目，可在“未使用的文件”中查看。",
   "Filter": "筛选",
   "Find a request, and see where it waited and ran.": "查找请求，了解其排队和执行过程。",
   "First set the variable {0} to an API key.": "运行前，请把环境变量 {0} 设为您的 API Key。",
@@ -989,6 +988,7 @@ export default {
   "request": "请求",
   "refused": "被拒绝",
   "change": "变更",
+  "read": "读取",
   "event": "事件",
 
   // Roles, operations, settings and verdicts.

@@ -23,8 +23,9 @@ const AUDIT_TAIL_INITIAL_RECORDS: usize = 10;
 const DEFAULT_AUDIT_SEARCH_LIMIT: usize = 50;
 
 #[rustfmt::skip]
-const ROW_HEADERS: [&str; 12] = [
-    "TIME (UTC)", "KIND", "REQUEST", "PROJECT", "KEY", "USER", "MODEL", "STATUS", "PROMPT", "CACHED", "ANSWER", "SUMMARY",
+const ROW_HEADERS: [&str; 13] = [
+    "TIME (UTC)", "KIND", "REQUEST", "PROJECT", "KEY", "USER", "MODEL", "STATUS", "PROMPT", "CACHED", "ANSWER", "EVENTS",
+    "SUMMARY",
 ];
 #[rustfmt::skip]
 const ROW_CSV_COLUMNS: [&str; 22] = [
@@ -222,6 +223,13 @@ async fn sum_by_user(args: &AuditSearchArgs, globals: &GlobalArgs) -> anyhow::Re
 fn row_cells(row: &AuditRow) -> Vec<String> {
     let mut cells = vec![show::time(row.at_ms)];
     cells.extend(shared_row_cells(row));
+    let mut events: Vec<_> = row
+        .records
+        .iter()
+        .map(|record| record.event.as_str())
+        .collect();
+    events.dedup();
+    cells.push(events.join(","));
     cells.push(with_address(row.description(), row.address));
     with_dashes(cells)
 }
