@@ -81,7 +81,7 @@ pub fn warn_if_similar<'a>(noun: &str, name: &str, others: impl Iterator<Item = 
 }
 
 /// Fails if there is no such key, project, tenant, model or site. Records outlast what they name, so call it only
-/// after an empty result. The name is not repeated, because somebody may have given a key's secret for its id.
+/// after an empty result. A key's id is not repeated, because somebody may have given its secret instead.
 pub async fn require_known(
     kind: &str,
     name: Option<&str>,
@@ -111,7 +111,12 @@ pub async fn require_known(
     let names: Vec<&str> = names.flatten().collect();
     if !names.contains(&name) {
         let hint = did_you_mean(name, names.into_iter());
-        bail!("there is no such {kind}; see izar {kind}s{subcommand}{hint}");
+        let named = if kind == "key" {
+            String::new()
+        } else {
+            format!(": {name}")
+        };
+        bail!("there is no such {kind}{named}; see izar {kind}s{subcommand}{hint}");
     }
     Ok(())
 }

@@ -4,14 +4,16 @@
 import { Answer } from "./answer.js";
 import { Refusal, everything } from "./api.js";
 import { attachments, preview } from "./attachments.js";
+import { isStoppedRow } from "./deployments.js";
 import { button, form, h } from "./dom.js";
 import { showExamples } from "./examples.js";
 import { amount, choice, converted, filled, grid, lines, more, text } from "./forms.js";
 import { copySources } from "./formula.js";
 import { icon } from "./icons.js";
+import { deploymentHash } from "./kinds.js";
 import { reworded } from "./messages.js";
 import { failure, panel } from "./parts.js";
-import { deployLink, may, servedModels } from "./project-key.js";
+import { deployLink, may, modelNameField, servedModels } from "./project-key.js";
 import { t } from "./text.js";
 
 /** @typedef {import("./attachments.js").Attachment} Attachment */
@@ -32,7 +34,7 @@ const kept = new WeakMap();
 /** @param {State} state @param {OwnKey} key @param {Wanted} wanted */
 export function chat(state, key, wanted) {
   const last = kept.get(state);
-  const box = last?.key === key.id ? last : conversation(key, state.roles.length > 0);
+  const box = last?.key === key.id ? last : conversation(state, key);
   kept.set(state, box);
   /** @param {string} problem */
   function draw(problem) {
@@ -44,14 +46,15 @@ export function chat(state, key, wanted) {
   return panel(() => box.offer(key, wanted), draw).element;
 }
 
-/** @param {OwnKey} key @param {boolean} mayExplain */
-function conversation(key, mayExplain) {
+/** @param {State} state @param {OwnKey} key */
+function conversation(state, key) {
+  const isAdministrator = state.roles.length > 0;
   /** @type {Fields[][]} The messages of each side, so that no model reads the other's answers. */
   let histories = [[]];
   /** @type {AbortController[]} */
   let running = [];
   const abort = () => running.forEach((controller) => controller.abort());
-  const [settings, files] = [parameters(key), attachments()];
+  const [settings, files] = [parameters(state, key), attachments()];
   const log = h("div", {
     class: "log",
     role: "log",
@@ -101,7 +104,7 @@ function conversation(key, mayExplain) {
     const earlier = histories;
     // A model that joins later continues the first one's conversation.
     const sides = (histories = models.map((_, side) => [...(earlier[side] ?? earlier[0])]));
-    const answers = models.map(() => new Answer({ explain: mayExplain, open: may(key, "documents") }, follow));
+    const answers = models.map(() => new Answer({ explain: isAdministrator, open: may(key, "documents") }, follow));
     const elements = answers.map((answer) => answer.element);
     const shown = elements.length > 1 ? h("div", { class: "sides" }, elements) : elements[0];
     // Only the last question can be asked again, because later ones build on its answer.
@@ -116,12 +119,17 @@ function conversation(key, mayExplain) {
 
     /** @param {Answer} answer @param {number} side */
     async function ask(answer, side) {
+      const keep = () => sides[side].push(question, { role: "assistant", content: answer.text });
       try {
         await answer.stream(settings.request(models[side], [...sides[side], question]), running[side]);
-        sides[side].push(question, { role: "assistant", content: answer.text });
+        keep();
       } catch (error) {
-        if (running[side].signal.reason?.name !== "AbortError")
-          answer.element.append(failure(explanation(error, attached)));
+        if (running[side].signal.reason?.name === "AbortError") {
+          answer.markStopped();
+          if (answer.text) return void keep();
+        } else {
+          answer.element.append(failure(explanation(error, attached)), startHint(state, models[side]) || "");
+        }
         if (sides === histories && !prompt.input.value) {
           prompt.input.value = words;
           if (!(error instanceof Refusal && UNACCEPTABLE.includes(error.status))) files.putBack(attached);
@@ -179,6 +187,12 @@ function conversation(key, mayExplain) {
   return { key: key.id, element, offer, focus: () => prompt.input.focus() };
 }
 
+/** The way on from a request for a stopped model. @param {State} state @param {string} name */
+function startHint({ roles, site }, name) {
+  const isStopped = roles.length > 0 && site.deployments.rows.some((row) => row.name === name && isStoppedRow(row));
+  return isStopped && h("a", { href: deploymentHash(name) }, t("{0} is stopped. Start it on its page.", name));
+}
+
 /** @param {unknown} error @param {{name: string}[]} attached */
 function explanation(error, attached) {
   if (!(error instanceof Refusal)) return t("The connection was lost. Send the message again.");
@@ -193,17 +207,17 @@ function explanation(error, attached) {
   return { message: t("The server refused this message with its attachments: {0}", cause), original };
 }
 
-/** @param {OwnKey} key */
-function parameters(key) {
+/** @param {State} state @param {OwnKey} key */
+function parameters(state, key) {
   const [models, store] = [choice(t("Deployment"), [], "", { required: true }), choice(t("Knowledge base"), [])];
   // A key may be allowed to use what it may not list.
-  const model = may(key, "models") ? models : text(t("Deployment"), key.policy.models?.[0], { required: true });
+  const model = may(key, "models") ? models : modelNameField(state, key, "chat");
   const others = choice(t("Compare with"), []);
   const other = may(key, "models") ? others : text(t("Compare with"), "", { placeholder: t("none") });
   const chosenModels = () => (other.read() ? [model.read(), other.read()] : [model.read()]);
   const system = lines(t("System prompt"), "", { rows: 4 });
   const usual = { placeholder: t("default") };
-  const hasQuota = (key.policy.tokens_per_day ?? key.project.policy.tokens_per_day) !== null;
+  const hasQuota = (key.budgets?.[0] ?? key.policy.tokens_per_day ?? key.project.policy.tokens_per_day) !== null;
   const thinking = choice(t("Thinking"), [
     ["", t("default")],
     ["on", t("on")],

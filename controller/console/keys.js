@@ -5,8 +5,9 @@ import { change, get, list } from "./api.js";
 import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { changed, choice, grid, several, text } from "./forms.js";
-import { Loaded, listing, muted, toolbar } from "./parts.js";
+import { Loaded, listing, lock, muted, toolbar } from "./parts.js";
 import { isPending, operations, policyForm, quota, saved, scope, validity } from "./policy.js";
+import { translatedNote } from "./project-key.js";
 import { showSecret } from "./secret.js";
 import { date, enumerate, localTime, t, time } from "./text.js";
 import { badge } from "./views.js";
@@ -20,9 +21,13 @@ import { badge } from "./views.js";
  */
 
 const ORDER = ["awaits approval", "active", "expired", "revoked"];
+/** The list is read again for the keys' last uses, and less often if it is long. */
+const MIN_PAUSE_MS = 4_000;
+const PAUSE_MS_PER_KEY = 6;
 
 /** @param {State} state @param {string} [project] Shows only its keys. @returns {Page} */
 export function keys(state, project) {
+  let nextLoadMs = 0;
   const data = new Loaded(async () => {
     /** @type {[Key[], Project[], {enabled: boolean}, QuotaMeter[]]} */
     const [all, projects, separation, meters] = await Promise.all([
@@ -31,6 +36,7 @@ export function keys(state, project) {
       get("separation"),
       list("quotas"),
     ]);
+    nextLoadMs = performance.now() + Math.max(MIN_PAUSE_MS, PAUSE_MS_PER_KEY * all.length);
     if (project && !projects.some((one) => one.id === project)) throw new Error(t("There is no project {0}.", project));
     const rows = all
       .filter((key) => !project || key.project === project)
@@ -45,20 +51,22 @@ export function keys(state, project) {
       const context = { ...rest, state, reload: data.reload };
       const projectOf = (/** @type {Key} */ key) => rest.projects.find((one) => one.id === key.project);
       const metersOf = (/** @type {Key} */ key) => meters.filter((one) => one.key === key.id);
-      const mayAct = state.may("security") || (state.roles.includes("audit") && rows[0]?.status === "awaits approval");
+      const isAwaited = state.roles.includes("audit") && rows[0]?.status === "awaits approval";
+      const mayAct = state.may("security") || (isAwaited && state.allowsChanges);
+      const buttons = [
+        button(t("New key"), () => create(context, project), { class: "primary" }),
+        button(t("New administrator key"), () => createAdministrator(context)),
+        button(t("A key has leaked"), () => revokeLeaked(context)),
+      ];
       return [
-        toolbar(
-          state,
-          "security",
-          button(t("New key"), () => create(context, project), { class: "primary" }),
-          button(t("New administrator key"), () => createAdministrator(context)),
-          button(t("A key has leaked"), () => revokeLeaked(context)),
-        ),
+        isAwaited && !state.allowsChanges
+          ? h("div", { class: "row toolbar" }, lock(state, "audit"))
+          : toolbar(state, "security", buttons),
         listing(state, { title: project ? t("Keys of {0}", project) : t("API keys"), rows, words }, [
           [
             t("Key"),
             (key) => [
-              h("b", null, key.note),
+              h("b", null, translatedNote(key.note)),
               muted(h("code", null, key.id)),
               muted(h("code", null, key.access_key)),
               muted(t("Created"), " ", date(key.created_ms)),
@@ -76,12 +84,12 @@ export function keys(state, project) {
           ],
           [t("Last used"), (key) => (key.last_used_ms ? dayAndTime(key.last_used_ms) : (key.last_used_day ?? "–"))],
           [t("Scope"), (key) => [roles(key), scope(key.policy)], "wrap"],
-          [t("Quota"), (key) => quota(key.policy, metersOf(key), projectOf(key)?.policy)],
+          [t("Quota"), (key) => quota(key.policy, metersOf(key), projectOf(key))],
           mayAct && [t("Actions"), (key) => actions(context, key), "actions"],
         ]),
       ];
     });
-  return { live };
+  return { live, poll: () => performance.now() >= nextLoadMs && data.poll() };
 }
 
 /** @param {number} ms */
@@ -99,7 +107,7 @@ const roles = (key) =>
   key.roles.length > 0 && h("b", null, t("Roles: {0}", enumerate(key.roles)));
 
 /** @param {Key} key */
-const named = (key) => (key.note ? `${key.id} (${key.note})` : key.id);
+const named = (key) => (key.note ? `${key.id} (${translatedNote(key.note)})` : key.id);
 
 /** @param {Policy} policy */
 const reachesData = (policy) => policy.operations?.some((one) => one !== "models" && one !== "usage") ?? true;

@@ -14,6 +14,8 @@ import { alertTable, controllers, lacks, sites } from "./views.js";
 /** The Alerts and Models pages have the others. */
 const ALERT_ROWS = 3;
 const MODEL_ROWS = 6;
+/** A quota that is used up does its job, and is no fault of the cluster. */
+const QUOTA_RULE = "IzarQuotaNearlyUsed";
 
 const PLOTS = [
   {
@@ -66,6 +68,7 @@ function health({ site, error }) {
   const outdated = site.deployments.rows.reduce((sum, row) => sum + (row.serving_outdated ?? 0), 0);
   const starting = startingReplicas(site);
   const isStarting = starting > 0 && workers[0] + outdated + starting >= workers[1];
+  const quotas = site.alerts.rows.filter(({ rule, status }) => rule === QUOTA_RULE && status === "firing").length;
   const answering = site.controllers.filter((one) => one.state !== "unreachable").length;
   /** @param {string} label @param {string} page @param {number[]} count @param {(missing: string) => string} fault */
   const counted = (label, page, [fine, all], fault) => ({
@@ -91,7 +94,7 @@ function health({ site, error }) {
       label: t("Alerts firing"),
       page: "alerts",
       value: number(site.firing),
-      fault: site.firing > 0 && t("Alerts firing: {0}.", number(site.firing)),
+      fault: site.firing > quotas && t("Alerts firing: {0}.", number(site.firing)),
     },
   ].flatMap((tile) => tile || []);
   const faults = [
@@ -101,7 +104,7 @@ function health({ site, error }) {
     ...tiles.map((tile) => tile.fault),
   ].filter(Boolean);
 
-  const { tone, symbol, title, text } = verdict(faults.join(language === "en" ? " " : ""), starting);
+  const { tone, symbol, title, text } = verdict(faults.join(language === "en" ? " " : ""), starting, quotas);
   return h(
     "section",
     { class: `card health ${tone}` },
@@ -116,14 +119,21 @@ function health({ site, error }) {
   );
 }
 
-/** @param {string} faults @param {number} starting How many replicas are starting. */
-function verdict(faults, starting) {
+/**
+ * @param {string} faults
+ * @param {number} starting How many replicas are starting.
+ * @param {number} quotas How many alerts about quotas are firing.
+ */
+function verdict(faults, starting, quotas) {
   if (faults) return { tone: "bad", symbol: icon("attention"), title: t("The cluster needs attention"), text: faults };
   if (starting > 0) {
     const text = t("Workers starting: {0}. Everything else is up.", number(starting));
     return { tone: "noted", symbol: icon("cube"), title: t("Models are starting"), text };
   }
-  const text = t("Every controller, agent and worker is up, and no alert is firing.");
+  const text =
+    quotas > 0
+      ? t("Every controller, agent and worker is up. Quotas that are low or used up: {0}.", number(quotas))
+      : t("Every controller, agent and worker is up, and no alert is firing.");
   return { tone: "good", symbol: icon("good"), title: t("The cluster is healthy"), text };
 }
 
@@ -133,7 +143,7 @@ function models(state) {
   if (state.site.isFiltered) return loading(t("Loading…"));
   const { rows, total } = state.site.deployments;
   if (total === 0) return firstSteps(state);
-  const element = briefTable(rows.slice(0, MODEL_ROWS));
+  const element = briefTable(state, rows.slice(0, MODEL_ROWS));
   element.firstElementChild?.append(
     h("div", { class: "row" }, address(), state.roles.includes("system") && deployButton(state, "small")),
   );

@@ -69,5 +69,15 @@ function accounts(key) {
     [t("Scope"), (row) => scope(row.policy), "wrap"],
   ]);
   element.append(muted(t("Daily quotas reset on {0}.", date(key.resets_ms))));
-  return element;
+  const budgets = key.budgets ?? [];
+  return [
+    element,
+    budgets.length > 0 &&
+      table(t("Monthly budget"), { rows: budgets }, [
+        [t("Applies to"), (row) => h("b", null, row.of === "tenant" ? t("The whole tenant") : t("The whole project"))],
+        [t("Tokens this month"), (row) => used(row.used ?? undefined, row.tokens_per_month)],
+        [t("Quota"), (row) => t("{0} tokens a month", number(row.tokens_per_month))],
+        [t("Resets"), (row) => date(row.resets_ms)],
+      ]),
+  ];
 }

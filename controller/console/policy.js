@@ -38,8 +38,16 @@ export const validity = (policy) => ({
   expires_ms: moment(t("Expires"), policy.expires_ms, { hint: t("In your time zone. Empty means never.") }),
 });
 
-/** @param {State} state @param {Partial<Policy>} [policy] */
-export function policyForm(state, policy = {}) {
+/** @param {Project | Tenant} [was] */
+export const budgetField = (was) =>
+  amount(t("Tokens per month"), was?.tokens_per_month, { placeholder: t("unlimited") });
+
+/**
+ * @param {State} state
+ * @param {Partial<Policy>} [policy]
+ * @param {Record<string, Setting>} [others] Shown among the quotas, but not part of the policy.
+ */
+export function policyForm(state, policy = {}, others = {}) {
   const unlimited = { placeholder: t("unlimited") };
   const quotas = {
     tokens_per_day: amount(t("Tokens per day"), policy.tokens_per_day, unlimited),
@@ -55,7 +63,7 @@ export function policyForm(state, policy = {}) {
     ...validity(policy),
   };
   return {
-    fields: [h("h3", null, t("Quota")), grid(quotas), h("h3", null, t("Scope")), grid(scopes)],
+    fields: [h("h3", null, t("Quota")), grid({ ...others, ...quotas }), h("h3", null, t("Scope")), grid(scopes)],
     changes: () => changed({ ...quotas, ...scopes }),
   };
 }
@@ -92,29 +100,31 @@ export function scope({ operations, models, networks, expires_ms }) {
 }
 
 /**
- * @param {Policy} policy
- * @param {QuotaMeter[]} [meters] Those of its key or project.
- * @param {Policy} [shared] That of a key's project.
+ * @param {Partial<Policy>} policy
+ * @param {QuotaMeter[]} [meters] Those of its key, project or tenant.
+ * @param {Project} [project] A key's project.
  */
-export function quota(policy, meters = [], shared) {
-  const isShared = shared && limits(shared, []).some(Boolean);
+export function quota(policy, meters = [], project) {
+  const isShared = project && (project.tokens_per_month !== undefined || limits(project.policy, []).some(Boolean));
   return inLines([...limits(policy, meters), isShared && muted(t("within the project's quota"))], t("unlimited"));
 }
 
-/** @param {Policy} policy @param {QuotaMeter[]} meters */
+/** @param {Partial<Policy>} policy @param {QuotaMeter[]} meters */
 function limits({ tokens_per_day, calls_per_day, requests_per_second, concurrent_requests }, meters) {
+  /** @param {QuotaMeter} [found] */
+  const used = (found) => found && muted(meter(found.used, found.limit, t("{0} used", number(found.used))));
   /** @param {QuotaMeter["unit"]} unit */
-  function today(unit) {
-    const found = meters.find((one) => one.unit === unit);
-    return found && muted(meter(found.used, found.limit, t("{0} used", number(found.used))));
-  }
+  const today = (unit) => used(meters.find((one) => one.unit === unit && one.period !== "month"));
+  const budget = meters.find((one) => one.period === "month");
   return [
-    tokens_per_day !== null && t("{0} tokens a day", number(tokens_per_day)),
+    budget && t("{0} tokens a month", number(budget.limit)),
+    used(budget),
+    typeof tokens_per_day === "number" && t("{0} tokens a day", number(tokens_per_day)),
     today("tokens"),
-    calls_per_day !== null && t("{0} calls a day", number(calls_per_day)),
+    typeof calls_per_day === "number" && t("{0} calls a day", number(calls_per_day)),
     today("calls"),
-    requests_per_second !== null && t("{0} requests a second", number(requests_per_second)),
-    concurrent_requests !== null && t("{0} at once", number(concurrent_requests)),
+    typeof requests_per_second === "number" && t("{0} requests a second", number(requests_per_second)),
+    typeof concurrent_requests === "number" && t("{0} at once", number(concurrent_requests)),
   ];
 }
 

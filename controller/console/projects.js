@@ -6,7 +6,7 @@ import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, h } from "./dom.js";
 import { amount, changed, choice, converted, filled, flag, grid, more, text } from "./forms.js";
 import { Loaded, listing, muted, toolbar } from "./parts.js";
-import { policyForm, quota, saved, scope } from "./policy.js";
+import { budgetField, policyForm, quota, saved, scope } from "./policy.js";
 import { number, size, t } from "./text.js";
 
 /** @typedef {"projects" | "tenants"} Kind */
@@ -45,7 +45,8 @@ export function projects(state) {
       was?.tenant ?? "default",
       { disabled: Boolean(was) },
     );
-    const [policy, settings] = [policyForm(state, was?.policy), projectSettings(state, was)];
+    const budget = { tokens_per_month: budgetField(was) };
+    const [policy, settings] = [policyForm(state, was?.policy, budget), projectSettings(state, was)];
     confirm(
       {
         title: was ? t("Edit {0}", was.id) : t("New project"),
@@ -56,7 +57,7 @@ export function projects(state) {
       },
       () =>
         store("projects", name.read(), was, {
-          ...changed({ display_name, ...settings }),
+          ...changed({ display_name, ...budget, ...settings }),
           tenant: tenant.read(),
           policy: policy.changes(),
         }),
@@ -112,6 +113,8 @@ export function projects(state) {
       listing(state, { title: t("Tenants"), rows: tenants, words: (row) => [row.id, row.display_name] }, [
         [t("Name"), bothNames, "wrap"],
         [t("Time zone"), (row) => row.time_zone],
+        [t("Quota"), (row) => quota({}, budgetOf(row, meters))],
+        [t("Prefix cache"), (row) => (row.share_prefix_cache ? t("shared") : t("per project"))],
         [t("Weight"), (row) => number(row.weight), "number"],
         [t("Conversations kept"), (row) => t("{0} h", number(row.context_hours)), "number"],
         [t("Storage"), (row) => size(row.context_mib * 2 ** 20), "number"],
@@ -126,6 +129,9 @@ const bothNames = (row) => [h("b", null, row.id), muted(row.display_name)];
 
 /** @param {Project} project @param {QuotaMeter[]} meters */
 const metersOf = (project, meters) => meters.filter((one) => one.project === project.id && !one.key);
+
+/** @param {Tenant} tenant @param {QuotaMeter[]} meters */
+const budgetOf = (tenant, meters) => meters.filter((one) => one.tenant === tenant.id && !one.project);
 
 /** @param {Project | Tenant} [was] */
 const displayNameField = (was) => text(t("Display name"), was?.display_name, { hint: t("For bills, in any language") });
@@ -162,13 +168,18 @@ function tenantSettings(was) {
     time_zone: text(t("Time zone"), zone, {
       required,
       offers: Intl.supportedValuesOf("timeZone"),
-      hint: t("Daily quotas reset at midnight there"),
+      hint: t("Quotas reset at midnight there"),
     }),
+    tokens_per_month: budgetField(was),
     weight: amount(t("Weight"), was?.weight ?? 1, { required, hint: t("Its share when capacity is scarce") }),
     context_hours: amount(t("Hours to keep conversations"), was?.context_hours ?? 24, { required }),
     context_mib: amount(t("Storage (MiB)"), was?.context_mib ?? 1024, {
       required,
       hint: t("For conversations and files"),
     }),
+    share_prefix_cache: flag(
+      t("Share one prefix cache among its projects, which can then tell when another has sent the same prompt"),
+      was?.share_prefix_cache,
+    ),
   };
 }

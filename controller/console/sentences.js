@@ -74,6 +74,7 @@ const LABELS = new Map(
     threads: "Threads",
     time_zone: "Time zone",
     tokens_per_day: "Tokens per day",
+    tokens_per_month: "Tokens per month",
     weight: "Weight",
   }),
 );

@@ -107,9 +107,9 @@ export function report(state, dimensions, load) {
       const share = (/** @type {Spent} */ row) => (100 * tokens(row)) / (tokens(total) || 1);
       const note = (/** @type {UsageLine} */ row) => (by === "key" ? notes : displayNames?.[by])?.get(row[by]);
       const name = ["izar-usage", ...period.days().filter(Boolean), ...only.values()].join("_");
-      /** @param {string} label @param {number} value */
+      /** @param {string} label @param {number | null} [value] */
       const tile = (label, value) =>
-        h("div", { class: "card tile" }, h("span", null, label), h("b", null, number(value)));
+        h("div", { class: "card tile" }, h("span", null, label), h("b", null, count(value)));
       return [
         incomplete?.map((gap) => h("p", { class: "warning", role: "status" }, warning(gap))),
         h(
@@ -129,6 +129,7 @@ export function report(state, dimensions, load) {
           tile(t("Calls"), total.calls),
           tile(t("Tokens in"), total.prompt_tokens),
           tile(t("Tokens out"), total.completion_tokens),
+          tile(t("Cached tokens in"), total.cached_tokens),
           estimated > 0 && tile(t("Estimated tokens"), estimated),
         ),
         h(
@@ -156,6 +157,7 @@ export function report(state, dimensions, load) {
             [t("Calls"), (row) => number(row.calls), "number"],
             [t("Tokens in"), (row) => number(row.prompt_tokens), "number"],
             [t("Tokens out"), (row) => number(row.completion_tokens), "number"],
+            [t("Cached tokens in"), (row) => count(row.cached_tokens), "number"],
           ],
         ),
       ];
@@ -226,13 +228,18 @@ const warning = ({ reason, from, to }) =>
 /** @param {Spent} spent */
 const tokens = (spent) => spent.prompt_tokens + spent.completion_tokens;
 
-/** @param {Spent[]} lines */
+/** @param {number | null} [value] */
+const count = (value) => (typeof value === "number" ? number(value) : t("unknown"));
+
+/** @param {UsageLine[]} lines */
 function sum(lines) {
   const total = { calls: 0, prompt_tokens: 0, completion_tokens: 0, reserved_tokens: 0 };
   for (const line of lines) {
-    for (const count of COUNTS) total[count] += line[count];
+    for (const name of COUNTS) total[name] += line[name];
   }
-  return total;
+  const isKnown = lines.every((line) => typeof line.cached_tokens === "number");
+  const cached = lines.reduce((all, line) => all + (line.cached_tokens ?? 0), 0);
+  return { ...total, cached_tokens: isKnown ? cached : null };
 }
 
 /**
@@ -269,25 +276,29 @@ function sheet(rows, names, { notes, displayNames = {}, incomplete = [] }, isMon
   const headings = names.flatMap((name) =>
     name === "key" && notes.size > 0 ? [name, /** @type {const} */ ("note")] : [name],
   );
-  const counts = (/** @type {Spent} */ spent) => COUNTS.map((count) => spent[count]);
+  const counts = (/** @type {Spent} */ spent) => COUNTS.map((name) => spent[name]);
+  const total = sum(rows);
   return [
     [
       ...headings.map((name) => (name === "day" && isMonthly ? "month" : name)),
       ...COUNTS,
       ...named.map((name) => `${name}_name`),
       "incomplete",
+      "cached_tokens",
     ],
     ...rows.map((row) => [
       ...headings.map((name) => (name === "note" ? (notes.get(row.key) ?? "") : row[name])),
       ...counts(row),
       ...named.map((name) => displayNames[name]?.get(row[name]) ?? ""),
       "",
+      row.cached_tokens ?? "unknown",
     ]),
     [
       ...headings.map((_, i) => (i === 0 ? "total" : "")),
-      ...counts(sum(rows)),
+      ...counts(total),
       ...named.map(() => ""),
       incomplete.map(warning).join(" "),
+      total.cached_tokens ?? "unknown",
     ],
   ];
 }

@@ -175,7 +175,9 @@ export const DETAILS = {
 
   // Quotas.
   "calls_per_day: {0} / {1}": "今日已调用 {0} 次，配额为 {1} 次",
+  "used up, so requests are refused": "配额已用尽，请求将被拒绝",
   "tokens_per_day: {0} / {1}": "今日已使用 {0} 个 token，配额为 {1} 个",
+  "tokens_per_month: {0} / {1}": "本月已使用 {0} 个 token，月度预算为 {1} 个",
 
   // Whether a site could carry on alone.
   "the other site does not answer": "对端站点没有响应",

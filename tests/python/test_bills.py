@@ -2,7 +2,9 @@
 
 import csv
 import time
+from datetime import datetime, timedelta
 from typing import Any
+from zoneinfo import ZoneInfo
 
 from changing import CHAT
 
@@ -67,7 +69,7 @@ class Bills(Site):
     def test_meters_and_an_alert_show_a_quota_that_is_nearly_used(self) -> None:
         def alerts() -> list[tuple[str, str]]:
             listed = self.izar("alerts list")["alerts"]
-            return [(one["subject"], one["detail"]) for one in listed if one["rule"] == "IzarQuotaNearlyUsed"]
+            return [(one["subject"], one["detail"]) for one in listed if one["subject"].startswith("desk")]
 
         self.izar("projects set desk --calls-per-day 100")
         key = self.izar("keys create --project desk --calls-per-day 5")
@@ -78,3 +80,48 @@ class Bills(Site):
         self.assertEqual(meters, [(None, 4, 100), (key["id"], 4, 5)])
         self.assertEqual(until(alerts), [(f"desk/{key['id']}", "calls_per_day: 4 / 5")])
         self.assertRegex(self.typed("metrics").stdout, r"izar_quota_used_ratio.*desk.* 0\.8")
+
+    def test_a_tenants_budget_binds_all_its_projects_until_the_months_end(self) -> None:
+        def ask(key: dict[str, Any], **fields: Any) -> Any:
+            headers = {"Authorization": f"Bearer {key['key']}"}
+            body = {"model": "echo", "messages": CHAT["messages"], "ignore_eos": True, **fields}
+            return self.http.post(f"{self.endpoints[0]}/v1/chat/completions", json=body, headers=headers)
+
+        self.izar("tenants set school --time-zone Asia/Shanghai --tokens-per-month 300")
+        self.izar("projects set pupils --tenant school --tokens-per-month 100 --tokens-per-day 100")
+        self.izar("projects set staff --tenant school")
+        self.assertIn("tenant school may use 300 tokens/month", self.typed("tenants set school --weight 2").stdout)
+        pupil, teacher = (self.izar(f"keys create --project {name}") for name in ("pupils", "staff"))
+        now = datetime.now(ZoneInfo("Asia/Shanghai"))
+        reset = (now.replace(day=1) + timedelta(days=32)).replace(day=1, hour=0, minute=0, second=0, microsecond=0)
+
+        for key, owner, limit, tokens in ((pupil, "project pupils", 100, 100), (teacher, "tenant school", 300, 200)):
+            self.assertEqual(ask(key).json()["usage"]["total_tokens"], tokens)
+            refusal = until(lambda key=key: "insufficient_quota" in (answer := ask(key)).text and answer)
+            self.assertRegex(refusal.text, f"{owner} has 0 tokens left this month.*resets at {reset:%FT%T}.08:00")
+            limits = [refusal.headers[f"x-ratelimit-{name}-tokens"] for name in ("limit", "remaining", "reset")]
+            self.assertEqual((refusal.status_code, *limits[:2]), (429, str(limit), "0"))
+            for seconds in (limits[2].removesuffix("s"), refusal.headers["retry-after"]):
+                self.assertAlmostEqual(int(seconds), reset.timestamp() - time.time(), delta=120)
+
+        budget = {"of": "tenant", "tokens_per_month": 300, "used": 300, "resets_ms": 1000 * reset.timestamp()}
+        self.assertEqual(self.call(teacher, "key")["budgets"], [budget])
+        quotas = self.izar("usage --quotas --project pupils")["quotas"]
+        meters = [(one["project"], one["period"], one["used"]) for one in quotas]
+        self.assertEqual(meters, [(None, "month", 300), ("pupils", "day", 100), ("pupils", "month", 100)])
+        alert = until(lambda: [one for one in self.izar("alerts list")["alerts"] if "school" in one["subject"]])[0]
+        self.assertEqual(alert["subject"], "tenant/school/month")
+        self.assertIn("tokens_per_month: 300 / 300", alert["detail"])
+        self.assertRegex(self.typed("metrics").stdout, r'izar_quota_used_ratio.tenant="school",project="".*"month". 1')
+
+        self.assertNotIn("tokens_per_month", self.izar("tenants set school --tokens-per-month unlimited"))
+        self.assertEqual([ask(key, max_tokens=4).status_code for key in (pupil, teacher)], [429, 200])
+
+    def test_bad_input_is_named(self) -> None:
+        for words, named in (
+            ("usage --monthly --from 2027-13", "2027-13"),
+            ("usage --project nobody", "nobody"),
+            ("usage --quotas --project nobody", "nobody"),
+            ("usage --quotas --tenant nobody", "nobody"),
+        ):
+            self.assertIn(named, self.fails(words))

@@ -1,7 +1,10 @@
 """A prefix cache belongs to a project, unless its tenant shares it. Clients never learn a provider's hits."""
 
+import csv
+import subprocess
+
 import hosted
-from cluster import ROOT
+from cluster import IZAR, ROOT, until
 from sites import A, B, Sites
 from test_providers import Configured
 from test_routes import events, said
@@ -55,7 +58,22 @@ class Owners(Configured):
         self.answerer("far")
         self.assertNotIn("cache_salt", self.provider.requests[-1][1])
 
-    def test_only_the_record_has_a_providers_count(self):
+    def test_the_bill_has_all_cached_tokens_and_clients_get_only_their_own(self):
+        self.provider.script = hosted.says("Fine.")
+        key = self.new_key("insurer", "claims")
+        told = [self.ask("tiny", OFFER, key, max_tokens=2).json()["usage"] for _ in range(3)]
+        hits = sum(usage["prompt_tokens_details"]["cached_tokens"] for usage in told)
+        self.assertGreater(hits, 0)
+        self.answerer("vllm", key=key)
+        until(lambda: not any(line["reserved_tokens"] for line in self.izar("usage --project claims")["usage"]))
+
+        line = [IZAR, "--socket", self.config(0).with_name("admin.sock"), "usage", "--project", "claims", "--csv"]
+        bill = csv.DictReader(subprocess.check_output([*line, "--monthly"], text=True).splitlines())
+        self.assertEqual([int(row["cached_tokens"]) for row in bill], [hits, 3, hits + 3])
+        own = self.http.get(f"{self.endpoints[0]}/v1/usage?by=month", headers={"Authorization": f"Bearer {key['key']}"})
+        self.assertEqual([line.get("cached_tokens", "hidden") for line in own.json()["data"]], [hits, "hidden"])
+
+    def test_no_answer_has_a_providers_count(self):
         self.provider.script = hosted.says("Fine.")
         self.permit("vllm")
         for model in ("far", "vllm"):

@@ -1,4 +1,4 @@
-"""Daily quotas keep serving when a site is lost or rebuilt, and an overdraft is reported."""
+"""Quotas keep serving when a site is lost or rebuilt, and an overdraft is reported."""
 
 import shutil
 
@@ -37,6 +37,21 @@ class Recovery(Sites):
             self.assertIn("with 15 of 12 calls", str(self.partner(at)["problems"]))
             self.assertNotIn(exact["id"], str(self.partner(at)["problems"]))
         until(lambda: "calls_per_day: 15 / 12" in str(self.izar("alerts list")))
+
+    def test_a_monthly_budget_is_exact_through_a_cut_and_a_declared_loss(self):
+        self.wait_for_sites()
+        tokens = self.chat(A, ignore_eos=True).json()["usage"]["total_tokens"]
+        self.izar(f"tenants set bank --tokens-per-month {12 * tokens}")
+        self.izar("projects set risk --tenant bank")
+        key = self.change("keys create --project risk")
+        with self.fault(cut=True):
+            self.assertEqual((self.served(A, key, 7), self.served(B, key, 2)), (6, 2))
+        with self.fault(off="b"):
+            until(lambda: self.izar("sites declare-lost b"))
+            self.assertEqual(self.served(A, key, 5), 4)
+        self.assertIn("tenant bank has 0 tokens left this month", self.chat(B, key).text)
+        bills = [self.izar("usage --project risk --monthly", at)["usage"] for at in (A, B)]
+        self.assertEqual([(line["calls"], line["cached_tokens"]) for [line] in bills], [(12, 0)] * 2)
 
     def test_a_reinstalled_site_serves_on_the_same_day_without_the_other(self):
         self.wait_for_sites()

@@ -96,6 +96,11 @@ class Restarted(Unpacked):
         self.check_answers("a-c1", self.fixture.both_sites + self.fixture.site_a)
         self.check_trail("a-c1", "a")
 
+    def test_cached_tokens_of_its_days_are_unknown(self):
+        lines = self.testbed.admin("usage --project billing")["usage"]
+        self.assertIsNone(next(line for line in lines if line["prompt_tokens"])["cached_tokens"])
+        self.assertTrue(self.testbed.izar("usage --project billing --csv").strip().endswith(",unknown"))
+
     def test_the_replayed_log_gives_the_released_answers_and_audit_trail(self):
         self.check_answers("a-c3", self.fixture.both_sites + self.fixture.site_a)
         self.check_trail("a-c3", "a")

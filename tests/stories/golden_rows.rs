@@ -29,7 +29,7 @@ use crate::golden_bytes::members::set_members;
 use crate::golden_bytes::samples::name;
 
 /// The kinds of rows, by the first byte of their keys.
-const KINDS: [&str; 65] = [
+const KINDS: [&str; 67] = [
     "head",
     "tenant",
     "project",
@@ -95,6 +95,8 @@ const KINDS: [&str; 65] = [
     "survival",
     "share-fact",
     "life-trail",
+    "cached-tokens",
+    "budget",
 ];
 
 fn file(row: &EncodedRow) -> PathBuf {
@@ -368,6 +370,10 @@ fn every_row_of_the_state_matches_its_golden_bytes() {
     let of_bills = crate::golden_bytes::bills::rows().into_iter();
     rows.extend(of_bills.filter(|row| {
         ["sheet", "usage-gaps", "last-use"].contains(&KINDS[usize::from(row.key[0])])
+    }));
+    let of_months = crate::golden_bytes::bills::month_rows().into_iter();
+    rows.extend(of_months.filter(|row| {
+        ["cached-tokens", "budget", "decision"].contains(&KINDS[usize::from(row.key[0])])
     }));
     rows.sort_by(|a, b| a.key.cmp(&b.key));
     let mut golden = Vec::new();

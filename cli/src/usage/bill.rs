@@ -50,6 +50,8 @@ pub fn format_table(report: &UsageReport, is_monthly: bool) -> String {
         }
     }
     headers.extend(add_estimates_column(report, &mut rows).then_some("ESTIMATED"));
+    headers.push("CACHED");
+    add_cached_column(report, &mut rows);
     show::table(&headers, &rows)
 }
 
@@ -107,6 +109,8 @@ pub fn format_csv(
         row.extend(cells);
     }
     columns.extend(add_estimates_column(report, &mut rows).then_some("estimated_tokens"));
+    columns.push("cached_tokens");
+    add_cached_column(report, &mut rows);
     Ok(spreadsheet::header(&columns) + &spreadsheet::lines(&rows)?)
 }
 
@@ -123,6 +127,15 @@ fn add_estimates_column(report: &UsageReport, rows: &mut [Vec<String>]) -> bool 
         }
     }
     total > 0
+}
+
+/// An unknown count is a word, because a spreadsheet would take an empty cell for 0.
+fn add_cached_column(report: &UsageReport, rows: &mut [Vec<String>]) {
+    let tokens = report.usage.iter().map(|line| line.cached_tokens);
+    let total: Option<u64> = tokens.clone().sum();
+    for (row, tokens) in rows.iter_mut().zip(tokens.chain([total])) {
+        row.push(tokens.map_or_else(|| "unknown".to_owned(), |tokens| tokens.to_string()));
+    }
 }
 
 fn project_name(report: &UsageReport, line: &UsageLine) -> String {

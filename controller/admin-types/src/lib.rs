@@ -48,8 +48,7 @@ use izar_state::cluster::last_backup::LastBackup;
 use izar_state::cluster::level::ProgramVersion;
 pub use izar_state::cluster::new_life::{MAX_RAFT_TERMS_PER_SITE_LIFE, RAFT_INDEXES_PER_SITE_LIFE};
 pub use izar_state::reports::{
-    ConversationListEntry, ConversationListPage, DailyQuotaUsage, UsageGap, UsageGapReason,
-    UsageLine,
+    ConversationListEntry, ConversationListPage, QuotaUsage, UsageGap, UsageGapReason, UsageLine,
 };
 use izar_state::turns::last_use::ApiKeyLastUse;
 pub use izar_state::{ApiKeyStatus, Project, Tenant};
@@ -304,6 +303,9 @@ pub struct WithDisplayName<T> {
     /// What people call it, if that was set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display_name: Option<String>,
+    /// Its monthly budget, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tokens_per_month: Option<u64>,
 }
 
 /// `GET /v1/usage`.
@@ -327,7 +329,7 @@ pub struct UsageReport {
 /// `GET /v1/quotas`.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct QuotaList {
-    pub quotas: Vec<DailyQuotaUsage>,
+    pub quotas: Vec<QuotaUsage>,
 }
 
 /// What an erasure deleted, or would.

@@ -306,7 +306,7 @@ async fn list_usage(
     request: AuthorizedRequest,
 ) -> Result<Response<Body>, Error> {
     let report = quotas.usage_report(&request.caller, parse_query(&request.http_head.uri)?)?;
-    let list = serde_json::json!({"object": "list", "data": report.lines, "incomplete": report.incomplete});
+    let list = serde_json::json!({"object": "list", "data": report.lines_for_clients(), "incomplete": report.incomplete});
     Ok(json_response(list.to_string().into_bytes()))
 }
 

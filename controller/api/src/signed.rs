@@ -188,7 +188,7 @@ async fn usage(deps: Arc<SignedRouteDeps>, request: AuthorizedRequest) -> Result
     let report = deps
         .quotas
         .usage_report(&request.caller, parse_query(&request.http_head.uri)?)?;
-    Ok(json!({"usage": report.lines, "incomplete": report.incomplete}))
+    Ok(json!({"usage": report.lines_for_clients(), "incomplete": report.incomplete}))
 }
 
 async fn list_contexts(

@@ -6,7 +6,6 @@ use izar_inference::cacheable::CacheableRequest;
 use izar_inference::error::Error;
 use izar_inference::omissions::OmittedRequestFields;
 use izar_inference::quota::QuotaAccounting;
-use izar_state::calendar::ZonedDay;
 
 /// Names what was left out of a request.
 pub const OMITTED_REQUEST_PARTS_HEADER: &str = "x-izar-omitted";
@@ -72,24 +71,20 @@ pub fn allows_cache(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Adds the daily quotas to a response: the key's or the project's, whichever has less left.
+/// Adds the quotas of calls and of tokens to a response: of each, the one that has the least left.
 pub fn write_quotas(quotas: &QuotaAccounting, caller: &ApiCaller, headers: &mut HeaderMap) {
-    let (ZonedDay { day, .. }, reset_in_s) = quotas.today(caller);
-    let spent = quotas.usage_on_day(caller, day);
-    let policies = caller.policies();
-    let call_quotas = [0, 1].map(|i| (policies[i].calls_per_day, spent[i].calls));
-    let token_quotas = [0, 1].map(|i| (policies[i].tokens_per_day, spent[i].tokens()));
-
-    for (quotas, header_names) in [call_quotas, token_quotas].into_iter().zip(QUOTA_HEADERS) {
-        let remaining_and_limit =
-            |(limit, used): (Option<u64>, u64)| Some((limit?.saturating_sub(used), limit?));
-        if let Some((remaining, limit)) = quotas.into_iter().filter_map(remaining_and_limit).min() {
+    let today = quotas.today(caller);
+    let balances = quotas.balances(caller, today.day);
+    for (counts_tokens, header_names) in [false, true].into_iter().zip(QUOTA_HEADERS) {
+        let tightest = balances
+            .iter()
+            .filter(|quota| quota.unit.counts_tokens() == counts_tokens)
+            .min_by_key(|quota| (quota.left(), !quota.unit.is_monthly(), quota.limit));
+        if let Some(quota) = tightest {
+            let reset_in_s = quotas.seconds_until_reset(&today, quota.unit);
             let reset = HeaderValue::try_from(format!("{reset_in_s}s")).expect("it is ASCII");
-            headers.extend(
-                header_names
-                    .into_iter()
-                    .zip([limit.into(), remaining.into(), reset]),
-            );
+            let values = [quota.limit.into(), quota.left().into(), reset];
+            headers.extend(header_names.into_iter().zip(values));
         }
     }
 }

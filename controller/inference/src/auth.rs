@@ -26,6 +26,8 @@ pub struct ApiCaller {
     pub key: ApiKey,
     /// The tenant's time zone.
     pub time_zone: String,
+    /// Whether its project or its tenant has a monthly budget.
+    has_budget: bool,
     /// Whether the tenant's stored turns wait for the other site.
     pub stored_turn_replication: PartnerReplicationMode,
     /// The nonce of a signed request or of a line of a batch, until it is used up.
@@ -76,6 +78,7 @@ impl ApiCaller {
             project: project.clone(),
             key: key.clone(),
             time_zone: tenant.time_zone.clone(),
+            has_budget: config.budgets_of(&project.id, &tenant.id).next().is_some(),
             stored_turn_replication: tenant.replicated,
             nonce: None,
             grant: None,
@@ -89,17 +92,15 @@ impl ApiCaller {
         [&self.key.policy, &self.project.policy]
     }
 
-    /// Whether its key or its project has a quota.
+    /// Whether its key, its project or its tenant has a quota.
     pub fn has_quota(&self) -> bool {
-        self.policies().into_iter().any(Policy::has_quota)
+        self.has_budget || self.policies().into_iter().any(Policy::has_quota)
     }
 
-    /// Whether its key or its project has a daily quota of tokens.
+    /// Whether one of its quotas counts tokens, by the day or by the month.
     pub fn has_token_quota(&self) -> bool {
-        let policies = self.policies();
-        policies
-            .iter()
-            .any(|policy| policy.tokens_per_day.is_some())
+        let mut policies = self.policies().into_iter();
+        self.has_budget || policies.any(|policy| policy.tokens_per_day.is_some())
     }
 
     /// Whether both its key and its project allow an operation.

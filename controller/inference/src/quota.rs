@@ -3,9 +3,10 @@
 
 use izar_common::chat::PriorityClass;
 use izar_consensus::raft::RaftHandle;
-use izar_state::calendar::{ZonedDay, ZonedDayCache};
+use izar_state::calendar::{self, ZonedDay, ZonedDayCache};
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::reports::{self, UsageReport, UsageReportRange};
+use izar_state::turns::balances::{QuotaBalance, QuotaUnit};
 use izar_state::turns::quota::QuotaExceeded;
 use izar_state::turns::usage::{CalendarDay, QuotaAccountId, UsageCounts};
 
@@ -22,34 +23,50 @@ pub struct QuotaAccounting {
 }
 
 impl QuotaAccounting {
-    /// The caller's current day, and the seconds until it ends.
-    pub fn today(&self, caller: &ApiCaller) -> (ZonedDay, u32) {
+    /// The caller's current day.
+    pub fn today(&self, caller: &ApiCaller) -> ZonedDay {
         let now_ms = self.raft.clock().now().ms();
-        let today = self.calendar.today(&caller.time_zone, now_ms);
-        let left_s = today.span_ms.end.saturating_sub(now_ms).div_ceil(1000);
-        (today, left_s as u32)
+        self.calendar.today(&caller.time_zone, now_ms)
     }
 
-    /// The error for a rejected request. It is made here, because only this handle knows when the caller's day ends.
+    /// The seconds until the quotas of a unit reset.
+    pub fn seconds_until_reset(&self, today: &ZonedDay, unit: QuotaUnit) -> u32 {
+        let now_ms = self.raft.clock().now().ms();
+        today.reset_ms(unit).saturating_sub(now_ms).div_ceil(1000) as u32
+    }
+
+    /// The error for a rejected request. It is made here, because only this handle knows when the caller's quotas reset.
     pub(crate) fn rejection_error(&self, caller: &ApiCaller, rejection: CommandRejection) -> Error {
-        let CommandRejection::Quota(
-            daily @ (QuotaExceeded::Calls { .. } | QuotaExceeded::Tokens { .. }),
-        ) = rejection
-        else {
+        let CommandRejection::Quota(exceeded) = &rejection else {
             return rejection.into();
         };
-        let (today, retry_after_s) = self.today(caller);
+        let Some(unit) = exceeded.exhausted_unit() else {
+            return rejection.into();
+        };
+        let day = self.today(caller).day;
         let now_ms = self.raft.clock().now().ms();
         let state = self.raft.state();
-        match state.read(|state| state.token_shortage(&daily, today.day, now_ms)) {
+        match state.read(|state| state.token_shortage(exceeded, day, now_ms)) {
             Some(shortage) if shortage.is_held_here || shortage.is_held_by_partner => {
                 let account = shortage.account;
                 CommandRejection::Quota(QuotaExceeded::Reserved { account }).into()
             }
-            _ => Error::QuotaExhausted {
-                reason: daily.to_string(),
-                retry_after_s,
-            },
+            _ => self.exhausted_error(caller, unit, exceeded.to_string()),
+        }
+    }
+
+    /// The error for a request that cannot succeed until a quota of this unit resets.
+    pub(crate) fn exhausted_error(
+        &self,
+        caller: &ApiCaller,
+        unit: QuotaUnit,
+        reason: String,
+    ) -> Error {
+        let today = self.today(caller);
+        Error::QuotaExhausted {
+            reason,
+            resets_at: calendar::format_zoned_time(&caller.time_zone, today.reset_ms(unit)),
+            retry_after_s: self.seconds_until_reset(&today, unit),
         }
     }
 
@@ -63,7 +80,7 @@ impl QuotaAccounting {
         let report =
             || reports::usage_report(self.raft.state(), Some(&caller.project.id), &period, now_ms);
         tokio::task::block_in_place(report)
-            .map_err(|error| Error::invalid(error.0, error.to_string()))
+            .map_err(|error| Error::invalid(error.parameter, error.to_string()))
     }
 
     /// What the caller's key and its project have used on a day.
@@ -75,12 +92,26 @@ impl QuotaAccounting {
             .read(|state| accounts.map(|account| state.account_usage(&account, day)))
     }
 
-    /// The tokens that the caller has not used today, whatever is reserved; `None` without such a quota.
+    /// The caller's quotas on a day, the monthly ones first.
+    pub fn balances(&self, caller: &ApiCaller, day: CalendarDay) -> Vec<QuotaBalance> {
+        let state = self.raft.state();
+        state.read(|state| state.quota_balances(&caller.key.id, day))
+    }
+
+    /// The monthly budgets of the caller's project and of its tenant.
+    pub fn budgets(&self, caller: &ApiCaller, day: CalendarDay) -> [Option<QuotaBalance>; 2] {
+        let accounts = QuotaAccountId::project_and_tenant(&caller.project.id, &caller.tenant);
+        self.raft.state().read(|state| {
+            accounts.map(|account| state.quota_balance(&account, QuotaUnit::MonthlyTokens, day))
+        })
+    }
+
+    /// The tokens that the caller may still use today, whatever is reserved; `None` without such a quota.
     pub fn tokens_left(&self, caller: &ApiCaller) -> Option<u64> {
-        let (today, _) = self.today(caller);
-        self.raft
-            .state()
-            .read(|state| state.unused_tokens(&caller.key.id, today.day))
+        let day = self.today(caller).day;
+        let state = self.raft.state();
+        let tightest = state.read(|state| state.tightest_token_quota(&caller.key.id, day))?;
+        Some(tightest.unused_tokens())
     }
 
     /// Counts a request that opens no turn against rate limits, and uses up its nonce. After a signed

@@ -3,6 +3,7 @@
 //! A policy only states quotas; `turns` counts against them.
 
 pub mod authority;
+pub mod budgets;
 pub mod caching;
 mod describe;
 pub mod external_services;

@@ -157,6 +157,9 @@ impl ReplicatedState {
                 secret_hash,
                 pepper,
             } => self.config.keys.rehash(journal, key, *secret_hash, *pepper),
+            Command::SetMonthlyBudget { account, tokens } => {
+                self.set_monthly_budget(journal, account, *tokens)
+            }
             Command::SetPolicy { key, policy } => self.set_policy(journal, key, policy),
             Command::SetNote { key, note } => self.config.keys.set_note(journal, key, note),
             Command::AddSecret { key, sealed } => self.add_secret(journal, key, sealed),
@@ -357,6 +360,10 @@ impl ReplicatedState {
             }
             Command::SharePrefixCache { tenant, is_shared } => {
                 self.share_prefix_cache(journal, tenant, *is_shared)
+            }
+            Command::RepeatProhibitions(batch) => {
+                self.repeat_prohibitions(journal, &proposer.node, batch);
+                Ok(())
             }
             Command::AdoptTurn(opening) => self.adopt_turn(journal, opening),
             Command::ResealSecrets(secrets) => {

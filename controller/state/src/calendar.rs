@@ -11,7 +11,7 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo, Timestamp};
 
-use crate::base::names::CalendarDay;
+use crate::base::names::{CalendarDay, QuotaUnit};
 
 /// Remembers the current day of each time zone in use. There are about 600 zones.
 #[derive(Debug, Default)]
@@ -23,6 +23,19 @@ pub struct ZonedDay {
     pub day: CalendarDay,
     /// From its first moment to that of the next day, in Unix milliseconds.
     pub span_ms: Range<u64>,
+    /// The first moment of the next month.
+    month_end_ms: u64,
+}
+
+impl ZonedDay {
+    /// When the quotas of a unit next reset, in Unix milliseconds.
+    pub fn reset_ms(&self, unit: QuotaUnit) -> u64 {
+        if unit.is_monthly() {
+            self.month_end_ms
+        } else {
+            self.span_ms.end
+        }
+    }
 }
 
 impl ZonedDayCache {
@@ -72,6 +85,15 @@ pub fn format_time(ms: u64) -> String {
         .map_or_else(|_| ms.to_string(), |time| time.to_string())
 }
 
+/// Like [`format_time`], in a time zone and with its offset.
+pub fn format_zoned_time(zone: &str, ms: u64) -> String {
+    let zone = TimeZone::get(zone).unwrap_or(TimeZone::UTC);
+    Timestamp::from_second((ms / 1000) as i64).map_or_else(
+        |_| ms.to_string(),
+        |time| time.display_with_offset(zone.to_offset(time)).to_string(),
+    )
+}
+
 /// Reads a date such as `2026-12-24`.
 pub fn parse_day(text: &str) -> Option<CalendarDay> {
     text.parse().ok().map(to_calendar_day)
@@ -92,10 +114,12 @@ fn day_in_zone(zone: &str, now_ms: u64) -> Result<ZonedDay, jiff::Error> {
     let now = Timestamp::from_millisecond(now_ms as i64)?.to_zoned_datetime(zone);
     let start = now.start_of_day()?;
     let end = start.tomorrow()?.start_of_day()?;
+    let month_end = start.last_of_month()?.tomorrow()?.start_of_day()?;
     let ms = |time: jiff::ZonedDateTime| time.timestamp().as_millisecond().max(0) as u64;
     Ok(ZonedDay {
         day: to_calendar_day(now.date()),
         span_ms: ms(start)..ms(end),
+        month_end_ms: ms(month_end),
     })
 }
 
@@ -146,6 +170,32 @@ mod tests {
             let today = calendar.today(zone, parse_time(now).unwrap());
             assert_eq!(today.day.to_string(), day);
             assert_eq!(today.span_ms.end - today.span_ms.start, hours * 3_600_000);
+        }
+    }
+
+    #[test]
+    fn a_month_ends_at_local_midnight() {
+        for (zone, now, end) in [
+            (
+                "Asia/Shanghai",
+                "2026-12-31T15:59:59Z",
+                "2027-01-01T00:00:00+08:00",
+            ),
+            (
+                "Asia/Shanghai",
+                "2026-12-31T16:00:00Z",
+                "2027-02-01T00:00:00+08:00",
+            ),
+            (
+                "Europe/Berlin",
+                "2027-03-02T12:00:00Z",
+                "2027-04-01T00:00:00+02:00",
+            ),
+            ("UTC", "2028-02-28T12:00:00Z", "2028-03-01T00:00:00+00:00"),
+        ] {
+            let today = ZonedDayCache::default().today(zone, parse_time(now).unwrap());
+            let reset_ms = today.reset_ms(QuotaUnit::MonthlyTokens);
+            assert_eq!(format_zoned_time(zone, reset_ms), end);
         }
     }
 

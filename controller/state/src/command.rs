@@ -28,7 +28,7 @@ use crate::access::tenants::{Project, Tenant};
 use crate::audit::acts::AdminCallActorAndRequest;
 use crate::base::head::ProgramVersion;
 pub use crate::base::journal::CommandReply;
-use crate::base::names::{DisplayNameOwner, RemovedTenantOrProjectId};
+use crate::base::names::{DisplayNameOwner, QuotaAccountId, RemovedTenantOrProjectId};
 pub use crate::base::rejection::CommandRejection;
 use crate::cluster::last_backup::LastBackup;
 use crate::cluster::members::RaftMembership;
@@ -45,6 +45,7 @@ use crate::deployments::scaling::ScalingChange;
 use crate::erasures::ErasureRecord;
 use crate::items::{self, ProjectItemPart};
 use crate::preconditions::CommandPrecondition;
+use crate::prohibitions::ProhibitionBatch;
 use crate::sites::PartnerSiteCommand;
 pub use crate::turns::ControllerIncarnation;
 use crate::turns::release::TurnTokenReservationRelease;
@@ -321,6 +322,13 @@ pub enum Command {
         tenant: TenantId,
         is_shared: bool,
     },
+    /// Sets the tokens that a tenant or a project may use in a month; `None` lifts the limit.
+    SetMonthlyBudget {
+        account: QuotaAccountId,
+        tokens: Option<u64>,
+    },
+    /// Applies prohibitions that were stored next to a backup.
+    RepeatProhibitions(ProhibitionBatch),
 }
 
 /// What a call of the admin API does.
@@ -419,7 +427,9 @@ impl Command {
             // A site with old data may need these to rise to the level at which it serves.
             Command::ReportProgram { .. } | Command::Readmit { .. } => FEATURE_LEVEL_1,
             Command::SetMembers(_) => FEATURE_LEVEL_2,
-            Command::SharePrefixCache { .. } => FEATURE_LEVEL_6,
+            Command::SharePrefixCache { .. }
+            | Command::SetMonthlyBudget { .. }
+            | Command::RepeatProhibitions(_) => FEATURE_LEVEL_6,
             Command::Deploy(deployment) | Command::Redeploy { deployment, .. } => {
                 deployment.engine.level()
             }
@@ -473,6 +483,8 @@ impl Command {
             Command::SetRollout { .. } | Command::Sites(PartnerSiteCommand::AwaitLacks { .. }) => {
                 true
             }
+            // The other site only gets rows of level 5 from it, and a restored site may not have reached that site yet.
+            Command::RepeatProhibitions(_) => true,
             Command::History(_)
             | Command::Sites(
                 PartnerSiteCommand::NoteRival(_)
@@ -565,6 +577,7 @@ impl Command {
                 Command::Items(command) => command.sealed_text().map_or(0, <[u8]>::len),
                 Command::Objects(command) => command.text().map_or(0, <[u8]>::len),
                 Command::RepeatErasures(all) => all.len() * BASE_COMMAND_BYTES,
+                Command::RepeatProhibitions(batch) => batch.estimated_bytes(),
                 Command::Erasures(command) => command.weight(),
                 Command::ResealSecrets(all) => all.len() * BASE_COMMAND_BYTES,
                 Command::ImportExchanges(all) => all

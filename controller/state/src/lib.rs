@@ -47,6 +47,7 @@ pub mod fixture;
 pub mod items;
 pub mod partner;
 pub mod preconditions;
+pub mod prohibitions;
 pub mod reports;
 pub mod retention;
 pub mod site_date;
@@ -81,7 +82,8 @@ use base::head::StateCountersRow;
 pub use base::journal::{ApplyOutput, RowChange, StateWriteBatch};
 use base::merkle::AuditCheckpoint;
 use base::names::{
-    DeclaredSiteOutage, FailureDrill, MergeConflict, RemovedTenantOrProjectId, SettingId, SiteLife,
+    DeclaredSiteOutage, FailureDrill, MergeConflict, QuotaAccountId, RemovedTenantOrProjectId,
+    SettingId, SiteLife,
 };
 use cluster::last_backup::LastBackup;
 use cluster::master_keys::MasterKeyFingerprints;
@@ -248,6 +250,8 @@ pub struct ReplicatedConfig {
     pub tenants: BTreeMap<TenantId, Tenant>,
     pub projects: BTreeMap<ProjectId, Project>,
     pub removals: BTreeSet<RemovedTenantOrProjectId>,
+    /// The tokens that a tenant or a project may use in a month.
+    pub monthly_budgets: BTreeMap<QuotaAccountId, u64>,
     pub filters: BTreeMap<ProjectId, ProjectWordList>,
     pub external_services: access::external_services::GuardAndProviderRules,
     pub legal_holds: BTreeMap<LegalHoldId, LegalHold>,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::ReplicatedState;
 use crate::conversations::ConversationExchange;
 pub use gaps::{UsageGap, UsageGapReason};
-pub use quotas::{DailyQuotaUsage, list_quotas};
+pub use quotas::{QuotaUsage, list_quotas};
 pub use usage::{
     InvalidDateError, UsageGranularity, UsageLine, UsageReport, UsageReportRange, usage_report,
 };

@@ -125,12 +125,12 @@ impl PartnerSiteCommand {
                 .iter()
                 .map(merge::SiteSharedRow::level)
                 .fold(level::FEATURE_LEVEL_5, u16::max),
+            Self::HandOver(request) => request.received.grant.unit.level(),
             Self::Pair { .. }
             | Self::Meet { .. }
             | Self::Acknowledge(..)
             | Self::Resend(..)
             | Self::Repair(..)
-            | Self::HandOver(..)
             | Self::StopWaiting(..)
             | Self::DeclareLost(..)
             | Self::Drill(..)
@@ -223,6 +223,11 @@ impl ReplicatedState {
                 self.share_facts
                     .names()
                     .for_each(|fact| journal.queue_for_partner(fact));
+                if self.partner().is_some_and(|partner| {
+                    partner.level < level::FEATURE_LEVEL_6 && *level >= level::FEATURE_LEVEL_6
+                }) {
+                    self.resend_cached_tokens(journal);
+                }
                 self.partner_mut().map(|partner| partner.level = *level)
             }
         };

@@ -37,7 +37,7 @@ use crate::turns::{TurnRow, remote};
 use crate::{ReplicatedState, partner, sites};
 
 /// All kinds of rows, in the order in which they are stored and loaded. The order must not change.
-static ROW_KINDS: [RowKindVtable; 65] = [
+static ROW_KINDS: [RowKindVtable; 67] = [
     RowKindVtable::of::<StateCountersRow>(),
     RowKindVtable::of::<Tenant>(),
     RowKindVtable::of::<Project>(),
@@ -103,6 +103,8 @@ static ROW_KINDS: [RowKindVtable; 65] = [
     RowKindVtable::of::<sites::survival::SurvivalRow>(),
     RowKindVtable::of::<names::QuotaShareFact>(),
     RowKindVtable::of::<sites::trail_return::LifeTrailRow>(),
+    RowKindVtable::of::<crate::turns::usage::cached::CachedTokenRow>(),
+    RowKindVtable::of::<crate::access::budgets::MonthlyBudgetRow>(),
 ];
 
 /// What the value of a row says about it.

@@ -4,6 +4,7 @@
 //! turn id is never used twice. It remembers abandoned turns separately, because their real end may still be reported,
 //! and turns with an idempotency key for a day, each tenant's apart (`idempotency`).
 
+pub mod balances;
 pub mod facts;
 pub mod idempotency;
 pub mod last_use;

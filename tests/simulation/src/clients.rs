@@ -457,6 +457,13 @@ pub fn finished() -> TurnOutcome {
     }
 }
 
+/// The day that a time is charged to. It is 1,900 years early, so that the sites' digests leave it out as
+/// long past: with so small a ledger, each site archives even today's tallies in its own time.
+pub fn day_at(ms: u64) -> CalendarDay {
+    let today = izar_state::calendar::ZonedDayCache::default().today("UTC", ms);
+    CalendarDay(today.day.0 - 19_000_000)
+}
+
 /// One of two end users, or none.
 pub fn any_user() -> Option<EndUserDigest> {
     rand::random_bool(0.7).then(|| EndUserDigest([rand::random_range(0..2); 14]))
@@ -576,7 +583,7 @@ impl Controller {
             project: name(owner),
             origin: self.raft.origin().clone(),
             admission_terms: TurnQuotaCheckInputs {
-                day: CalendarDay((now_ms / DAY_MS) as u32),
+                day: day_at(now_ms),
                 day_began_ms: now_ms / DAY_MS * DAY_MS,
                 rate_ms: now_ms,
                 tokens: u64::from(opening.prompt_tokens + opening.max_tokens),

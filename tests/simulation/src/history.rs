@@ -15,6 +15,8 @@ use crate::{clients, commands, ending, kernel, trace};
 
 /// Histories begin at some time within the day after this Unix time, in January 2027.
 const FIRST_DAY: Duration = Duration::from_secs(1_799_000_000);
+/// A third of those with two sites begin just before this one instead, the end of that month.
+const MONTH_END: Duration = Duration::from_secs(1_801_440_000);
 /// Processor seconds after which a history counts as hanging. An unoptimized build needs up to a fifth.
 const CPU_LIMIT_S: u64 = 300;
 
@@ -78,8 +80,13 @@ pub fn has_site_task(seed: u64) -> bool {
 /// Returns the seed's generator, the Unix time at which its history begins, and its plan.
 fn draw(seed: u64) -> (SmallRng, Duration, Plan) {
     let mut random = SmallRng::seed_from_u64(seed);
-    let epoch = FIRST_DAY + Duration::from_secs(random.random_range(0..86_400));
+    let second = random.random_range(0..86_400_u64);
     let plan = Plan::draw(&mut random);
+    let epoch = if plan.sizes.len() == 2 && second.is_multiple_of(3) {
+        MONTH_END - Duration::from_secs(second / 3 % (2 * plan.duration.as_secs()) + 5)
+    } else {
+        FIRST_DAY + Duration::from_secs(second)
+    };
     (random, epoch, plan)
 }
 

@@ -46,6 +46,8 @@ pub struct Ledger {
     pub exported: BTreeSet<String>,
     /// How many meters there are. See `checks::quota`.
     pub meters: usize,
+    /// Those that have a monthly budget instead of a daily quota.
+    pub monthly_meters: Vec<usize>,
     /// The latest declaration of a site that then returned with its disks.
     pub repaired_after: Option<DeclaredSiteOutage>,
     /// The controller of each call that has no answer yet.
@@ -125,6 +127,7 @@ pub struct Turn {
 #[derive(Clone, Copy)]
 pub struct Spending {
     pub meter: usize,
+    /// Its day, or the last day number of its month.
     pub day: CalendarDay,
     pub site: usize,
     /// No surviving site knew it when one took over the rest of the quota.
@@ -246,7 +249,7 @@ impl Ledger {
         self.was_date_confirmed && self.is_overdue(age)
     }
 
-    /// The calls that a meter was granted in a day, without those that no surviving site knew.
+    /// The calls that a meter was granted in a period, without those that no surviving site knew.
     pub fn known_spending(&self, meter: usize, day: CalendarDay) -> usize {
         let calls = self.calls(meter, day);
         calls
@@ -254,7 +257,7 @@ impl Ledger {
             .count()
     }
 
-    /// The calls that a meter may have been charged in a day.
+    /// The calls that a meter may have been charged in a period.
     pub fn possible_spending(&self, meter: usize, day: CalendarDay) -> usize {
         let calls = self.calls(meter, day);
         calls.filter(|(turn, _)| !turn.is_refused).count()

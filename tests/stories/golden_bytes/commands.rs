@@ -84,6 +84,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::Erase { .. } => "erase",
         Command::PurgeLog { .. } => "purge-log",
         Command::RepeatErasures(_) => "repeat-erasures",
+        Command::RepeatProhibitions(_) => "repeat-prohibitions",
         Command::Erasures(order) => super::erasures::label(order),
         Command::ImportExchanges(_) => "import-exchanges",
         Command::Submit { .. } => "submit",
@@ -104,6 +105,7 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetSafeguards(_) => "set-safeguards",
         Command::SetDisplayName { .. } => "set-display-name",
         Command::SharePrefixCache { .. } => "share-prefix-cache",
+        Command::SetMonthlyBudget { .. } => "set-monthly-budget",
         Command::SetGuard { .. } => "set-guard",
         Command::SetProviderAccess { .. } => "set-provider-access",
         Command::SetRoute {
@@ -186,6 +188,8 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([super::bills::set_display_name()])
         .chain([super::bills::release_tokens()])
         .chain([share_prefix_cache()])
+        .chain([super::bills::set_monthly_budget()])
+        .chain([Command::RepeatProhibitions(super::erasures::prohibitions())])
         .chain([super::joining::join()])
         .chain([super::concurrent::if_unchanged()])
         .chain([set_options(name("echo"))])
@@ -205,6 +209,7 @@ pub(super) fn commands(frames: &mut Frames) {
         let batch = batch(&origin, vec![command.clone()]);
         frames.check("batch", variant(&command), &batch);
     }
+    frames.check("prohibitions", "each", &super::erasures::prohibitions());
     for (label, command) in super::leaving::commands() {
         frames.check("batch", label, &batch(&origin, vec![command]));
     }

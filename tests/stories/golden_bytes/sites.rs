@@ -48,6 +48,8 @@ pub(super) fn messages(frames: &mut Frames) {
     );
     let fields = PartnerRequest::Merge(super::concurrent::shipment());
     frames.check("partner-request", "merge-deployment-fields", &fields);
+    let month = PartnerRequest::Merge(super::bills::month_shipment());
+    frames.check("partner-request", "merge-month", &month);
     let facts = PartnerRequest::Merge(super::share_facts::shipment());
     frames.check("partner-request", "merge-share-facts", &facts);
     let revocations = PartnerRequest::Merge(super::joining::shipment());

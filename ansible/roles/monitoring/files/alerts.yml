@@ -304,11 +304,11 @@ groups:
         annotations:
           summary: "{{ $labels.site }}: another installation's backups are beside this site's; izar alerts list says more"
       - alert: IzarQuotaNearlyUsed
-        expr: max by (cluster, site, project, key) (izar_quota_used_ratio) >= 0.8
+        expr: max by (cluster, site, tenant, project, key, period) (izar_quota_used_ratio) >= 0.8
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "a daily quota in project {{ $labels.project }} is nearly used up; see izar usage --quotas"
+          summary: "a quota in {{ if $labels.project }}project {{ $labels.project }}{{ else }}tenant {{ $labels.tenant }}{{ end }} is low or used up; see izar usage --quotas"
       - alert: IzarClocksApart
         expr: max by (cluster, site) (izar_clock_ahead_seconds) > 0.5
         for: 5m

@@ -18,7 +18,7 @@ use izar_scheduler::fleet::AgentView;
 use izar_scheduler::planner;
 use izar_state::ReplicatedConfig;
 use izar_state::cluster::alerts::{AlertId, AlertTable};
-use izar_state::reports::DailyQuotaUsage;
+use izar_state::reports::QuotaUsage;
 use izar_state::sites::conflicts::RecentCrossSiteConflict;
 
 use crate::monitor::SiteHealthSnapshot;
@@ -88,7 +88,7 @@ pub struct AlertRuleInputs<'a> {
     pub partner: Option<&'a PartnerSiteReport>,
     pub conflicts: &'a [RecentCrossSiteConflict],
     pub last_backup_ms: Option<u64>,
-    pub quotas: &'a [DailyQuotaUsage],
+    pub quotas: &'a [QuotaUsage],
     /// The alerts that have fired so far.
     pub alerts: &'a AlertTable,
 }
@@ -624,22 +624,33 @@ fn replication_lag_s(partner: &PartnerSiteReport) -> f64 {
 }
 
 fn nearly_used_quota(inputs: &AlertRuleInputs<'_>, ratio: f64, findings: &mut AlertRuleFindings) {
-    for DailyQuotaUsage {
-        project,
-        key,
-        unit,
-        used,
-        limit,
-        ..
-    } in inputs.quotas
-    {
+    for quota in inputs.quotas {
+        let QuotaUsage {
+            unit,
+            period,
+            used,
+            limit,
+            ..
+        } = quota;
         // A quota of 0 blocks on purpose.
-        if *limit > 0 && *used as f64 / *limit as f64 >= ratio {
-            let subject = key
-                .as_ref()
-                .map_or(project.to_string(), |key| format!("{project}/{key}"));
-            findings.add(subject, format!("{unit}_per_day: {used} / {limit}"));
+        if *limit == 0 || (*used as f64 / *limit as f64) < ratio {
+            continue;
         }
+        let mut subject = match (&quota.tenant, &quota.project, &quota.key) {
+            (_, Some(project), Some(key)) => format!("{project}/{key}"),
+            (_, Some(project), None) => project.to_string(),
+            (Some(tenant), None, _) => format!("tenant/{tenant}"),
+            (None, None, _) => continue,
+        };
+        // It lasts longer than the alert of a daily quota, which it must not hide.
+        if period == "month" {
+            subject += "/month";
+        }
+        let mut detail = format!("{unit}_per_{period}: {used} / {limit}");
+        if used >= limit {
+            detail += "; used up, so requests are refused";
+        }
+        findings.add(subject, detail);
     }
 }
 

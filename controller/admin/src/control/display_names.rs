@@ -6,6 +6,7 @@ use izar_admin_types::{TenantView, WithDisplayName};
 use izar_common::id::{ProjectId, TenantId};
 use izar_state::access::tenants::{DisplayNameOwner, MAX_DISPLAY_NAME_CHARS};
 use izar_state::command::Command;
+use izar_state::turns::usage::QuotaAccountId;
 use izar_state::{Project, ReplicatedConfig, Tenant};
 
 use super::ControlApi;
@@ -39,6 +40,7 @@ impl ControlApi {
             named: WithDisplayName {
                 settings: tenant.clone(),
                 display_name: self.display_name(&DisplayNameOwner::Tenant(tenant.id.clone())),
+                tokens_per_month: self.monthly_budget(&QuotaAccountId::Tenant(tenant.id.clone())),
             },
             share_prefix_cache: state.read(|state| state.shares_prefix_cache(&tenant.id)),
         }
@@ -46,9 +48,11 @@ impl ControlApi {
 
     pub(super) fn project_view(&self, project: &Project) -> WithDisplayName<Project> {
         let owner = DisplayNameOwner::Project(project.id.clone(), project.tenant.clone());
+        let account = QuotaAccountId::Project(project.id.clone(), project.tenant.clone());
         WithDisplayName {
             settings: project.clone(),
             display_name: self.display_name(&owner),
+            tokens_per_month: self.monthly_budget(&account),
         }
     }
 

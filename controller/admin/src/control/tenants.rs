@@ -14,9 +14,10 @@ use izar_state::access::tenants::{
 use izar_state::command::Command;
 use izar_state::preconditions::CommandPrecondition;
 use izar_state::sites::PartnerReplicationMode;
+use izar_state::turns::usage::QuotaAccountId;
 use izar_state::{Project, ReplicatedConfig, Tenant, calendar};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::error::Error;
 use super::policy::{self, AccessPolicyPatch};
@@ -44,6 +45,10 @@ pub struct PutTenant {
     kms_key: Option<String>,
     /// Whether its projects share one prefix cache, and so can tell what the others have asked.
     share_prefix_cache: Option<bool>,
+    /// Prompt and answer tokens in a calendar month, for all its projects together. Null lifts the limit.
+    #[serde(default, deserialize_with = "given")]
+    #[schemars(with = "Option<u64>")]
+    tokens_per_month: BudgetChange,
 }
 
 /// Missing fields stay unchanged, or get their default in a new project.
@@ -59,10 +64,17 @@ pub struct PutProject {
     replicated: Option<PartnerReplicationMode>,
     cache: Option<AnswerCacheMode>,
     audit_texts: Option<bool>,
+    /// Prompt and answer tokens in a calendar month, for all its keys together. Null lifts the limit.
+    #[serde(default, deserialize_with = "given")]
+    #[schemars(with = "Option<u64>")]
+    tokens_per_month: BudgetChange,
     #[serde(default)]
     #[schemars(with = "Policy")]
     policy: AccessPolicyPatch,
 }
+
+/// `None` leaves a budget as it is, and `Some(None)` lifts it.
+type BudgetChange = Option<Option<u64>>;
 
 pub async fn put_tenant(
     State(control): ControlApiState,
@@ -132,6 +144,10 @@ async fn change_tenant(
     if let Some(command) = display_name_command {
         control.propose(command).await?;
     }
+    let account = QuotaAccountId::Tenant(tenant.id.clone());
+    control
+        .change_budget(account, request.tokens_per_month)
+        .await?;
     if let Some(is_shared) = request.share_prefix_cache
         && is_shared != control.tenant_view(&tenant).share_prefix_cache
     {
@@ -174,7 +190,37 @@ async fn change_project(
     if let Some(command) = display_name_command {
         control.propose(command).await?;
     }
+    let account = QuotaAccountId::Project(project.id.clone(), project.tenant.clone());
+    control
+        .change_budget(account, request.tokens_per_month)
+        .await?;
     Ok(project)
+}
+
+impl ControlApi {
+    pub(super) fn monthly_budget(&self, account: &QuotaAccountId) -> Option<u64> {
+        let state = self.deps.raft.state();
+        state.read(|state| state.config_rows().monthly_budgets.get(account).copied())
+    }
+
+    async fn change_budget(
+        &self,
+        account: QuotaAccountId,
+        change: BudgetChange,
+    ) -> Result<(), Error> {
+        match change {
+            Some(tokens) if tokens != self.monthly_budget(&account) => {
+                self.propose(Command::SetMonthlyBudget { account, tokens })
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Tells a field that is null from one that is left out.
+fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BudgetChange, D::Error> {
+    Option::deserialize(deserializer).map(Some)
 }
 
 fn check_storage(storage: String) -> Result<Option<String>, Error> {

@@ -5,10 +5,10 @@ use izar_common::clock::wall_ms;
 use izar_state::calendar::ZonedDayCache;
 use izar_state::{SharedReplicatedState, reports};
 
-/// Adds the daily quotas that are at least half used. All of them could be 40,000 series.
+/// Adds the quotas that are at least half used. All of them could be 40,000 series.
 pub fn register_metrics(metrics: &ControllerMetrics, state: SharedReplicatedState) {
     let calendar = ZonedDayCache::default();
-    let help = "The used part of a daily quota, once it is half or more.";
+    let help = "The used part of a quota, once it is half or more.";
     metrics.register_labeled(
         "izar_quota_used_ratio",
         help,
@@ -18,10 +18,13 @@ pub fn register_metrics(metrics: &ControllerMetrics, state: SharedReplicatedStat
                 let ratio = quota.used as f64 / quota.limit as f64;
                 if quota.limit > 0 && ratio >= 0.5 {
                     let key = quota.key.as_ref().map_or("", |key| key.as_str());
+                    let project = quota.project.as_ref().map_or("", |id| id.as_str());
                     let labels = [
-                        ("project", quota.project.as_str()),
+                        ("tenant", quota.tenant.as_ref().map_or("", |id| id.as_str())),
+                        ("project", project),
                         ("key", key),
                         ("unit", quota.unit.as_str()),
+                        ("period", quota.period.as_str()),
                     ];
                     samples(&labels, ratio);
                 }

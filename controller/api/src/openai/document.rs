@@ -379,7 +379,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
     let gap = json!({"reason": "restored", "from": "2026-12-01", "to": "2026-12-02"});
     let usage = json!({
         "day": "2026-12-24", "tenant": "default", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
-        "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
+        "calls": 2, "prompt_tokens": 62, "cached_tokens": 16, "completion_tokens": 40, "reserved_tokens": 0,
     });
     let mut routes = vec![
         RouteDoc::post_for_dialect(&OpenAiChatDialect, "Answers a conversation", CHAT_ANSWER_DOCS, write_error)
@@ -438,7 +438,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
         tokens::tokenizer_info_route_doc(write_error),
         score::route_doc("/v1/score", write_error),
         score::route_doc("/score", write_error),
-        RouteDoc::get("/v1/user/balance", "Says whether today's quota has tokens left, in DeepSeek's form", RouteErrorSet::Inference, write_error)
+        RouteDoc::get("/v1/user/balance", "Says whether the quotas have tokens left, in DeepSeek's form", RouteErrorSet::Inference, write_error)
             .json_response(vec![json!({"is_available": true, "balance_infos": []})], &[]),
         rerank::route_doc("/v1/rerank", write_error),
         rerank::route_doc("/v2/rerank", write_error),

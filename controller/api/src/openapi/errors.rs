@@ -119,6 +119,7 @@ fn inference_errors() -> Vec<Error> {
         },
         Error::QuotaExhausted {
             reason: "this key has used its 100000 calls for today".into(),
+            resets_at: "2026-12-25T00:00:00+08:00".into(),
             retry_after_s: 3600,
         },
         Error::MemoryShareExhausted,

@@ -77,7 +77,10 @@ impl QuotaWait {
     /// Notes why the replicated state has rejected the opening.
     pub(super) fn note_rejection(&self, rejection: &CommandRejection) {
         if let CommandRejection::Quota(
-            QuotaExceeded::Reserved { .. } | QuotaExceeded::Tokens { .. } | QuotaExceeded::Share(_),
+            QuotaExceeded::Reserved { .. }
+            | QuotaExceeded::Tokens { .. }
+            | QuotaExceeded::MonthlyTokens { .. }
+            | QuotaExceeded::Share(_),
         ) = rejection
         {
             self.was_outrun.store(true, Relaxed);
@@ -165,8 +168,7 @@ fn interactive_queue_ahead(
     if request.ctx.urgency.class != PriorityClass::Batch || !caller.has_token_quota() {
         return None;
     }
-    let accounts =
-        QuotaAccountId::key_and_project(&caller.key.id, &caller.project.id, &caller.tenant);
+    let accounts = QuotaAccountId::all(&caller.key.id, &caller.project.id, &caller.tenant);
     let mut queues = accounts
         .into_iter()
         .map(|account| (account, PriorityClass::Interactive));

@@ -31,9 +31,9 @@ use crate::{InferenceService, audit_content};
 /// `MAX_TURN_END_COMMIT_BACKOFF`.
 const INITIAL_TURN_END_COMMIT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_TURN_END_COMMIT_BACKOFF: Duration = Duration::from_secs(2);
-/// How many times a request asks the other site for more quota. A key and its project have two daily quotas
-/// each, and other requests may use up what arrives.
-pub(super) const MAX_QUOTA_GRANT_ATTEMPTS: usize = 8;
+/// How many times a request asks the other site for more quota. It can count against six quotas, and other
+/// requests may use up what arrives.
+pub(super) const MAX_QUOTA_GRANT_ATTEMPTS: usize = 12;
 
 /// Why the opening of a turn was not recorded.
 pub struct TurnOpeningError {
@@ -172,7 +172,7 @@ pub(super) fn build_opening(
     inference: &InferenceService,
     request: &AdmittedRequest,
 ) -> TurnOpening {
-    let (today, _) = inference.quotas.today(&request.caller);
+    let today = inference.quotas.today(&request.caller);
     let word_list_check = request.delivery.word_list_check.as_ref();
     TurnOpening {
         turn: request.ctx.turn_id,

@@ -210,7 +210,7 @@ impl InferenceService {
         link: TurnConversationLink,
         details: TurnRequestAuditDetails,
     ) -> TurnOpening {
-        let (today, _) = self.quotas.today(caller);
+        let today = self.quotas.today(caller);
         TurnOpening {
             turn,
             tenant: caller.tenant.clone(),

@@ -116,6 +116,9 @@ impl ReplicatedState {
             Command::SharePrefixCache { tenant, .. } => {
                 json!({"share_prefix_cache": self.shares_prefix_cache(tenant)})
             }
+            Command::SetMonthlyBudget { account, .. } => {
+                json!({"tokens_per_month": config.monthly_budgets.get(account)})
+            }
             Command::SetSafeguards(_) => config.describe_safeguards(),
             Command::RegisterModel(manifest) => config.describe_model(manifest.revision()),
             Command::RemoveModel(revision) => config.describe_model(*revision),
@@ -166,6 +169,7 @@ impl ReplicatedState {
             | Command::Expire
             | Command::PurgeLog { .. }
             | Command::RepeatErasures(..)
+            | Command::RepeatProhibitions(..)
             | Command::Submit { .. }
             | Command::StopBackground { .. }
             | Command::Administer { .. }

@@ -44,6 +44,7 @@ impl ReplicatedState {
             // These also name their tenant.
             keys: _,
             text_keys: _,
+            monthly_budgets: _,
             // The others belong to no project.
             tenants: _,
             legal_holds: _,

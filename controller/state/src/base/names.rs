@@ -73,6 +73,7 @@ pub enum CrossSiteRowId {
     /// The revoked certificates of a site's nodes.
     Revocations(SiteId),
     ShareFact(QuotaShareFact),
+    CachedTokens(MonthlyUsageId),
 }
 
 /// Identifies a setting that both sites share. Settings sort after those that they refer to.
@@ -102,6 +103,8 @@ pub enum SettingId {
     AcceptedLack(String),
     #[serde(rename = "shared_prefix_cache")]
     SharedPrefixCache(TenantId),
+    #[serde(rename = "monthly_budget")]
+    MonthlyBudget(QuotaAccountId),
 }
 
 /// What can have a display name.
@@ -143,16 +146,18 @@ pub struct DeclaredSiteOutage {
     pub until_ms: Option<u64>,
 }
 
-/// What a daily quota counts.
+/// What a quota counts, and for how long: a day, unless the name says otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum QuotaUnit {
     Calls,
     Tokens,
+    MonthlyTokens,
 }
 
-/// Identifies the transfers of one quota on one day, from one site's life to the other's.
+/// Identifies the transfers of one quota in one period, from one site's life to the other's.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QuotaTransferId {
+    /// For a month, [`CalendarMonth::last_day_number`].
     pub day: CalendarDay,
     pub account: QuotaAccountId,
     pub unit: QuotaUnit,
@@ -175,11 +180,12 @@ pub struct SenderReceiverSiteLives {
     pub to: SiteLife,
 }
 
-/// The total amount of a quota that one site has transferred to the other on one day.
+/// The total amount of a quota that one site has transferred to the other in one period.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrossSiteQuotaTransfer {
     pub grant: QuotaTransferId,
     pub amount: u64,
+    /// When the period began.
     pub day_began_ms: u64,
 }
 
@@ -226,12 +232,14 @@ pub type ErasureId = (ProjectId, ErasureKeyScope);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CalendarDay(pub u32);
 
-/// A key or a project: what a quota applies to.
+/// What a quota applies to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum QuotaAccountId {
     Key(ApiKeyId),
     /// With its tenant, because two sites can give one name to different tenants.
     Project(ProjectId, TenantId),
+    /// It has no daily quotas.
+    Tenant(TenantId),
 }
 
 /// Identifies a usage tally among those of its day.
@@ -267,12 +275,62 @@ pub enum RemovedTenantOrProjectId {
 }
 
 impl QuotaAccountId {
-    /// The two accounts that a request is charged to.
+    /// The accounts of a request that can have daily quotas.
     pub fn key_and_project(key: &ApiKeyId, project: &ProjectId, tenant: &TenantId) -> [Self; 2] {
         [
             Self::Key(key.clone()),
             Self::Project(project.clone(), tenant.clone()),
         ]
+    }
+
+    /// The accounts of a request that can have monthly budgets.
+    pub fn project_and_tenant(project: &ProjectId, tenant: &TenantId) -> [Self; 2] {
+        [
+            Self::Project(project.clone(), tenant.clone()),
+            Self::Tenant(tenant.clone()),
+        ]
+    }
+
+    /// All accounts that a request is charged to.
+    pub fn all(key: &ApiKeyId, project: &ProjectId, tenant: &TenantId) -> [Self; 3] {
+        let [key, project] = Self::key_and_project(key, project, tenant);
+        [key, project, Self::Tenant(tenant.clone())]
+    }
+}
+
+impl QuotaUnit {
+    pub const ALL: [Self; 3] = [Self::Calls, Self::Tokens, Self::MonthlyTokens];
+
+    pub fn is_monthly(self) -> bool {
+        self == Self::MonthlyTokens
+    }
+
+    pub fn counts_tokens(self) -> bool {
+        self != Self::Calls
+    }
+
+    /// Identifies the period that includes a day.
+    pub fn period_of(self, day: CalendarDay) -> CalendarDay {
+        if self.is_monthly() {
+            day.month().last_day_number()
+        } else {
+            day
+        }
+    }
+
+    /// The feature level that a reader needs.
+    pub fn level(self) -> u16 {
+        match self {
+            Self::Calls | Self::Tokens => level::FEATURE_LEVEL_5,
+            Self::MonthlyTokens => level::FEATURE_LEVEL_6,
+        }
+    }
+}
+
+impl CalendarMonth {
+    /// A number that sorts after all of its days, and before those of the next month.
+    pub fn last_day_number(self) -> CalendarDay {
+        CalendarDay(self.0 * 100 + 99)
     }
 }
 
@@ -314,7 +372,7 @@ impl SettingId {
             | Self::Route(_)
             | Self::DisplayName(_)
             | Self::AcceptedLack(_) => level::FEATURE_LEVEL_5,
-            Self::SharedPrefixCache(_) => level::FEATURE_LEVEL_6,
+            Self::SharedPrefixCache(_) | Self::MonthlyBudget(_) => level::FEATURE_LEVEL_6,
         }
     }
 }
@@ -345,6 +403,7 @@ impl fmt::Display for QuotaAccountId {
         match self {
             Self::Key(_) => f.write_str("this key"),
             Self::Project(id, _) => write!(f, "project {id}"),
+            Self::Tenant(id) => write!(f, "tenant {id}"),
         }
     }
 }

@@ -190,15 +190,23 @@ pub enum QuotaExceeded {
         left: u64,
         needed: u64,
     },
-    #[error("running requests have reserved the tokens that {account} has left today")]
+    #[error("running requests have reserved the tokens that {account} has left")]
     Reserved { account: QuotaAccountId },
     #[error("{account} is at its limit of {limit} requests per second")]
     Rate { account: QuotaAccountId, limit: u64 },
     #[error("{account} is at its limit of {limit} concurrent requests")]
     Concurrent { account: QuotaAccountId, limit: u64 },
-    /// This site has used its share of a daily quota, which the two sites divide between them.
-    #[error("{} has no share of today's quota left at this site, and the other site has handed over no more; try the other site. If that is off, an operator can free its share with izar sites declare-lost", .0.received.grant.account)]
+    /// This site has used its share of a quota, which the two sites divide between them.
+    #[error("{} has no share of its quota left at this site, and the other site has handed over no more; try the other site. If that is off, an operator can free its share with izar sites declare-lost", .0.received.grant.account)]
     Share(Box<QuotaTransferRequest>),
+    #[error(
+        "{account} has {left} tokens left this month, and the prompt and max_tokens need {needed}"
+    )]
+    MonthlyTokens {
+        account: QuotaAccountId,
+        left: u64,
+        needed: u64,
+    },
 }
 
 /// Refuses to add one more of `what` if `count` has reached `limit`.

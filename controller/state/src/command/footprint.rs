@@ -55,6 +55,9 @@ impl Command {
 
             Command::PutTenant(tenant) => with_setting(SettingId::Tenant(tenant.id.clone())),
             Command::PutProject(project) => with_setting(SettingId::Project(project.id.clone())),
+            Command::SetMonthlyBudget { account, .. } => {
+                with_setting(SettingId::MonthlyBudget(account.clone()))
+            }
             Command::Remove(removal) => with_setting(SettingId::Removal(removal.clone())),
             Command::CreateKey(ApiKey { id: key, .. })
             | Command::RevokeKey(key)
@@ -97,6 +100,10 @@ impl Command {
             Command::ImportExchanges(exchanges) => {
                 with_texts(SealedTextsInCommand::Imported(exchanges.len()))
             }
+            Command::RepeatProhibitions(batch) => match batch.text_count() {
+                0 => NO_COMMAND_SIDE_EFFECTS,
+                count => with_texts(SealedTextsInCommand::Imported(count)),
+            },
             Command::Audit(command) => of_audit(command),
             Command::Items(command) => of_items(command),
             Command::Objects(command) => of_objects(command),

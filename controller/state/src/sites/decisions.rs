@@ -10,6 +10,7 @@ mod deployments;
 mod display_names;
 mod fields;
 mod prefix_caches;
+mod prohibiting;
 mod secrets;
 mod yielding;
 
@@ -29,7 +30,9 @@ use crate::access::safeguards::AdminSafeguards;
 use crate::access::tenants::{Project, Tenant};
 use crate::audit::{AuditTextEncryptionKey, LegalHold};
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{CrossSiteRowId, DisplayNameOwner, RemovedTenantOrProjectId};
+use crate::base::names::{
+    CrossSiteRowId, DisplayNameOwner, QuotaAccountId, RemovedTenantOrProjectId,
+};
 pub use crate::base::names::{MergeConflict, RewrappedKeyId, SettingId};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::deployments::models::RegisteredModel;
@@ -82,6 +85,7 @@ enum SiteSyncedSettingValue {
     OptionFields(DeploymentId, Extensible<ServingOptions>),
     AcceptedLack(String, bool),
     SharedPrefixCache(TenantId, bool),
+    MonthlyBudget(QuotaAccountId, Option<u64>),
 }
 
 /// What the decision about a model says.
@@ -166,6 +170,9 @@ impl VersionedSetting {
             SiteSyncedSettingValue::SharedPrefixCache(tenant, _) => {
                 SiteSyncedSettingValue::SharedPrefixCache(tenant.clone(), false)
             }
+            SiteSyncedSettingValue::MonthlyBudget(account, _) => {
+                SiteSyncedSettingValue::MonthlyBudget(account.clone(), None)
+            }
         };
         Self {
             setting,
@@ -174,7 +181,7 @@ impl VersionedSetting {
         }
     }
 
-    fn subject(&self) -> SettingId {
+    pub(crate) fn subject(&self) -> SettingId {
         match &self.setting {
             SiteSyncedSettingValue::Tenant(tenant) => SettingId::Tenant(tenant.id.clone()),
             SiteSyncedSettingValue::Project(project) => SettingId::Project(project.id.clone()),
@@ -203,6 +210,9 @@ impl VersionedSetting {
             SiteSyncedSettingValue::SharedPrefixCache(tenant, _) => {
                 SettingId::SharedPrefixCache(tenant.clone())
             }
+            SiteSyncedSettingValue::MonthlyBudget(account, _) => {
+                SettingId::MonthlyBudget(account.clone())
+            }
         }
     }
 
@@ -225,6 +235,7 @@ impl VersionedSetting {
                 | SiteSyncedSettingValue::DisplayName(_, None)
                 | SiteSyncedSettingValue::AcceptedLack(_, false)
                 | SiteSyncedSettingValue::SharedPrefixCache(_, false)
+                | SiteSyncedSettingValue::MonthlyBudget(_, None)
         )
     }
 
@@ -524,6 +535,10 @@ impl ReplicatedState {
             SettingId::SharedPrefixCache(id) => {
                 SiteSyncedSettingValue::SharedPrefixCache(id.clone(), self.shares_prefix_cache(id))
             }
+            SettingId::MonthlyBudget(account) => {
+                let tokens = config.monthly_budgets.get(account).copied();
+                SiteSyncedSettingValue::MonthlyBudget(account.clone(), tokens)
+            }
             SettingId::Guard(id) => SiteSyncedSettingValue::Guard(
                 id.clone(),
                 config.guard_of(id).cloned().map(Extensible),
@@ -609,6 +624,9 @@ impl ReplicatedState {
             SiteSyncedSettingValue::Provider(id, name, access) => config
                 .external_services
                 .store_provider_access(journal, id, name, access),
+            SiteSyncedSettingValue::MonthlyBudget(account, tokens) => {
+                config.store_budget(journal, account, tokens)
+            }
             SiteSyncedSettingValue::Route(id, route) => config.store_route(journal, id, route),
             SiteSyncedSettingValue::Hold(id, hold) => {
                 set_config_row(journal, &mut config.legal_holds, id, hold)

@@ -51,6 +51,7 @@ impl CrossSiteRowId {
             | CrossSiteRowId::Text(..)
             | CrossSiteRowId::DroppedDays
             | CrossSiteRowId::ShareFact(_)
+            | CrossSiteRowId::CachedTokens(_)
             | CrossSiteRowId::Leave(_)
             | CrossSiteRowId::Revocations(_) => {
                 return None;

@@ -79,6 +79,7 @@ impl CrossSiteRowId {
             | Self::Nonce(_)
             | Self::Exchange(..)
             | Self::Sheet(_)
+            | Self::CachedTokens(_)
             | Self::DroppedDays => PartnerReplicationFeed::Traffic,
             Self::Text(..) | Self::Part(..) => PartnerReplicationFeed::Texts,
         }

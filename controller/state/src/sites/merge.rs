@@ -31,6 +31,7 @@ use crate::partner::joining::JoiningMark;
 use crate::partner::leaves::SiteLeave;
 use crate::turns::usage::DailyUsageTally;
 use crate::turns::usage::archive::MonthlyUsageSheet;
+use crate::turns::usage::cached::CachedTokenSheet;
 
 /// An upper bound for the names and numbers in any row of a fixed size.
 const MAX_FIXED_ROW_BYTES: usize = 320;
@@ -60,6 +61,7 @@ pub enum SiteSharedRow {
     Leave(Extensible<SiteLeave>),
     Revocations(Extensible<SiteRevocations>),
     ShareFact(QuotaShareFact),
+    CachedTokens(Extensible<CachedTokenSheet>),
 }
 
 /// The content of a row that an erasure must also remove from the Raft log.
@@ -83,6 +85,7 @@ impl SiteSharedRow {
             | Self::Date(_)
             | Self::Sheet(_)
             | Self::Leave(_)
+            | Self::CachedTokens(_)
             | Self::ShareFact(_)
             | Self::DroppedDays(_)
             | Self::Revocations(_) => None,
@@ -95,8 +98,9 @@ impl SiteSharedRow {
             Self::Decision(decision) => decision.level(),
             Self::Erasure(erasure) => erasure.level(),
             Self::Part(part, _) => part.item.kind.level(),
-            Self::Rights(_)
-            | Self::Loss(_)
+            Self::Rights(rights) => rights.grant.unit.level(),
+            Self::CachedTokens(_) => level::FEATURE_LEVEL_6,
+            Self::Loss(_)
             | Self::Tally(_)
             | Self::Nonce(_)
             | Self::Exchange(..)
@@ -120,6 +124,9 @@ impl SiteSharedRow {
             Self::Sheet(sheet) => {
                 MAX_FIXED_ROW_BYTES + sheet.days.len() * MAX_USAGE_SHEET_BYTES_PER_DAY
             }
+            Self::CachedTokens(sheet) => {
+                2 * MAX_FIXED_ROW_BYTES + sheet.days.len() * MAX_USAGE_SHEET_BYTES_PER_DAY
+            }
             Self::Revocations(list) => {
                 MAX_FIXED_ROW_BYTES + list.revocations.len() * MAX_REVOCATION_BYTES
             }
@@ -142,6 +149,7 @@ impl ReplicatedState {
         self.row_names_without_exchanges()
             .chain(exchanges)
             .chain(sheets.map(|sheet: MonthlyUsageSheet| CrossSiteRowId::Sheet(sheet.name)))
+            .chain(self.cached_token_row_names())
     }
 
     pub(super) fn row_names_without_exchanges(&self) -> impl Iterator<Item = CrossSiteRowId> {
@@ -220,6 +228,13 @@ impl ReplicatedState {
                 SiteSharedRow::Tally(self.ledger.get(*day, line)?.clone())
             }
             CrossSiteRowId::Sheet(name) => SiteSharedRow::Sheet(self.usage_sheet(name)?),
+            // It is sent again when the partner's level rises.
+            CrossSiteRowId::CachedTokens(_) if self.partner()?.level < level::FEATURE_LEVEL_6 => {
+                return None;
+            }
+            CrossSiteRowId::CachedTokens(name) => {
+                SiteSharedRow::CachedTokens(Extensible(self.cached_token_sheet(name)?))
+            }
             // It is sent again when the partner's level rises.
             CrossSiteRowId::DroppedDays if self.shared_feature_level() < level::FEATURE_LEVEL_3 => {
                 return None;
@@ -329,6 +344,7 @@ impl ReplicatedState {
                 SiteSharedRow::ShareFact(fact) => self.merge_share_fact(journal, fact),
                 SiteSharedRow::Tally(tally) => self.merge_tally(journal, tally),
                 SiteSharedRow::Sheet(sheet) => self.merge_sheet(journal, sheet),
+                SiteSharedRow::CachedTokens(sheet) => self.merge_cached_tokens(journal, sheet),
                 SiteSharedRow::DroppedDays(day) => self.record_dropped_through(journal, *day),
                 SiteSharedRow::Revocations(list) => self.merge_revocations(journal, list),
                 SiteSharedRow::Nonce(nonce) => self.nonces.merge(journal, *nonce),

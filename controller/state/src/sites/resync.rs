@@ -20,6 +20,7 @@ use crate::erasures::ErasureRecord;
 use crate::items::ProjectItemPart;
 use crate::partner::PartnerReplicationFeed;
 use crate::turns::usage::archive::MonthlyUsageSheet;
+use crate::turns::usage::cached::CachedTokenRow;
 
 /// The row of an unfinished resync of a feed's bulk rows.
 #[derive(Debug, Serialize, Deserialize)]
@@ -71,6 +72,30 @@ impl ReplicatedState {
                 },
             );
         }
+    }
+
+    /// Sends the cached tokens that a partner could not read until now. They are the last rows of their feed.
+    pub(super) fn resend_cached_tokens(&mut self, journal: &mut ApplyJournal) {
+        if self.lives().is_none() || self.cached_token_row_names().next().is_none() {
+            return;
+        }
+        let feed = PartnerReplicationFeed::Traffic;
+        let mut next = EncodedTableKey::row::<CachedTokenRow>().0;
+        // A pairing's resync goes on. A repair gives way, and the next comparison of digests begins it again.
+        if let Some(FeedResyncRow(Extensible(cursor))) = self.stored_resync(feed)
+            && cursor.buckets.is_none()
+        {
+            next = next.min(cursor.next);
+        }
+        self.send_resync_page(
+            journal,
+            FeedResyncCursor {
+                feed,
+                next,
+                buckets: None,
+            },
+        );
+        self.make_shipment_due(feed);
     }
 
     pub(super) fn continue_resync(
@@ -158,6 +183,15 @@ impl ReplicatedState {
                     key: rows::key(&sheet),
                     names: vec![CrossSiteRowId::from(&sheet)],
                 });
+                let cached = self.bulk.rows(
+                    EncodedTableKey::row::<CachedTokenRow>()
+                        .prefix_range()
+                        .from(from.clone()),
+                );
+                let cached = cached.map(|row: CachedTokenRow| RowToResync {
+                    key: rows::key(&row),
+                    names: vec![CrossSiteRowId::CachedTokens(row.0.0.name)],
+                });
                 let chains = self.chains_in(
                     EncodedTableKey::row::<ConversationExchange>()
                         .prefix_range()
@@ -172,7 +206,7 @@ impl ReplicatedState {
                         names,
                     }
                 });
-                Box::new(chains.chain(sheets))
+                Box::new(chains.chain(sheets).chain(cached))
             }
             PartnerReplicationFeed::Texts => {
                 let parts = self.bulk.rows(

@@ -20,6 +20,9 @@ use crate::turns::last_use::ApiKeyLastUse;
 use crate::turns::{ControllerIncarnation, TurnOutcome};
 use crate::{Project, ReplicatedState, SharedReplicatedState, Tenant};
 
+mod budgets;
+mod cached;
+
 struct Site {
     state: SharedReplicatedState,
     now_ms: u64,
@@ -92,6 +95,7 @@ impl Site {
         ] = &mut commands[..]
         {
             opening.admission_terms.day = self.today();
+            opening.admission_terms.day_began_ms = self.now_ms / DAY_MS * DAY_MS;
             opening.admission_terms.tokens = 1_000;
             usage.completion_tokens = tokens;
         }

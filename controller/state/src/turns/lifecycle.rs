@@ -136,6 +136,11 @@ impl ReplicatedState {
         origin: &ControllerIncarnation,
     ) -> Result<(), CommandRejection> {
         let reopened = self.check_reopening(turn, key)?;
+        let is_same_tally = |row: &TurnRow| row.bill.life == self.charged_life();
+        if reopened.is_some() && self.turns.get(&turn).is_some_and(is_same_tally) {
+            // Its next end counts them again.
+            self.count_cached_tokens(journal, turn, 0, 0);
+        }
         if self.turns.resume(turn, key, origin)? {
             if let Some(opening) = reopened {
                 self.mark_running(&opening);
@@ -221,7 +226,13 @@ impl ReplicatedState {
 
     /// Undoes `mark_running` and `reserve_tokens` for a turn that is about to close, and charges what it used.
     fn settle_turn(&mut self, journal: &mut ApplyJournal, id: TurnId, outcome: &TurnOutcome) {
-        self.change_turn_bill(journal, id, |bill, _| bill.with_outcome(outcome));
+        let mut new_prompt_tokens = 0;
+        self.change_turn_bill(journal, id, |old, _| {
+            let new = old.with_outcome(outcome);
+            new_prompt_tokens = new.spent.prompt_tokens - old.spent.prompt_tokens;
+            new
+        });
+        self.count_cached_tokens(journal, id, outcome.cached_tokens(), new_prompt_tokens);
         let Some(TurnRow { turn, .. }) = self.turns.by_id.get(&id) else {
             return;
         };

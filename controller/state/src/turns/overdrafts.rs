@@ -1,4 +1,4 @@
-//! Finds the daily quotas that the sites together have exceeded, because one spent what the other could not know of.
+//! Finds the quotas that the sites together have exceeded, because one spent what the other could not know of.
 //!
 //! That takes a lost site or a new life. A quota that was merely lowered below one site's spending is no overdraft.
 
@@ -8,9 +8,10 @@ use std::fmt;
 use crate::ReplicatedState;
 use crate::base::names::{CalendarDay, QuotaAccountId, QuotaUnit};
 
-/// A daily quota that was exceeded.
+/// A quota that was exceeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuotaOverdraft {
+    /// A day of its period.
     pub day: CalendarDay,
     pub account: QuotaAccountId,
     pub unit: QuotaUnit,
@@ -18,12 +19,12 @@ pub struct QuotaOverdraft {
     pub used: u64,
     /// The quota as it is set now.
     pub limit: u64,
-    /// Whether a life that has ended since used the quota on that day.
+    /// Whether a life that has ended since used the quota in that period.
     pub has_ended_life: bool,
 }
 
 impl ReplicatedState {
-    /// The quotas that several lives have overdrawn together on the days since `first`, oldest first.
+    /// The quotas that several lives have overdrawn together in the days and months since `first`.
     pub fn quota_overdrafts(&self, first: CalendarDay) -> Vec<QuotaOverdraft> {
         let mut overdrafts = Vec::new();
         for day in self.ledger.days().filter(|day| *day >= first) {
@@ -37,6 +38,16 @@ impl ReplicatedState {
                 );
             }
         }
+        let days = self
+            .ledger
+            .days()
+            .filter(|day| day.month() >= first.month());
+        let months: BTreeSet<_> = days.map(|day| day.month().last_day_number()).collect();
+        for month in months {
+            let accounts = self.config.monthly_budgets.keys();
+            let overdraft = |account| self.overdraft(month, account, QuotaUnit::MonthlyTokens);
+            overdrafts.extend(accounts.filter_map(overdraft));
+        }
         overdrafts
     }
 
@@ -46,20 +57,19 @@ impl ReplicatedState {
         account: &QuotaAccountId,
         unit: QuotaUnit,
     ) -> Option<QuotaOverdraft> {
-        let limit = self.account_limit(account, unit)?;
-        let used = unit.amount_in(self.account_usage(account, day));
-        let spenders = || self.ledger.spending_by_life(account, day);
+        let balance = self.quota_balance(account, unit, day)?;
+        let spenders = self.period_usage_by_life(account, unit, day);
         let is_current = |life| {
             self.lives()
                 .is_some_and(|lives| lives.from == life || lives.to == life)
         };
-        (used > limit && spenders().count() > 1).then(|| QuotaOverdraft {
+        (balance.taken() > balance.limit && spenders.len() > 1).then(|| QuotaOverdraft {
             day,
             account: account.clone(),
             unit,
-            used,
-            limit,
-            has_ended_life: spenders().any(|(life, _)| !is_current(life)),
+            used: balance.taken(),
+            limit: balance.limit,
+            has_ended_life: spenders.keys().any(|life| !is_current(*life)),
         })
     }
 }
@@ -71,15 +81,16 @@ impl fmt::Display for QuotaOverdraft {
         } = self;
         match &self.account {
             QuotaAccountId::Key(id) => write!(f, "key {id}")?,
-            QuotaAccountId::Project(id, _) => write!(f, "project {id}")?,
+            account => write!(f, "{account}")?,
         }
-        let unit = match self.unit {
-            QuotaUnit::Calls => "calls",
-            QuotaUnit::Tokens => "tokens",
+        let (period, unit) = match self.unit {
+            QuotaUnit::Calls => (format!("on {day}"), "calls"),
+            QuotaUnit::Tokens => (format!("on {day}"), "tokens"),
+            QuotaUnit::MonthlyTokens => (format!("in {}", day.month()), "tokens"),
         };
         write!(
             f,
-            " exceeded its quota on {day}, with {used} of {limit} {unit}"
+            " exceeded its quota {period}, with {used} of {limit} {unit}"
         )
     }
 }

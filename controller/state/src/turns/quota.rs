@@ -1,4 +1,4 @@
-//! Enforces the quotas of keys and projects.
+//! Enforces the quotas of keys and projects, and the monthly budgets of projects and tenants.
 //!
 //! Every turn is committed before the first byte of its answer, so quotas are checked in that same
 //! command. This costs no further write and needs no leases: the log orders all requests, so no
@@ -57,9 +57,7 @@ pub(crate) struct RateLimitAndActivityMeters {
 impl RateLimitAndActivityMeters {
     /// Counts a turn that opens (1) or closes (-1).
     pub fn count_running(&mut self, opening: &TurnOpening, change: i64) {
-        for account in
-            QuotaAccountId::key_and_project(&opening.key, &opening.project, &opening.tenant)
-        {
+        for account in QuotaAccountId::all(&opening.key, &opening.project, &opening.tenant) {
             let running = self.running_turns.entry(account).or_default();
             *running = running.saturating_add_signed(change);
         }
@@ -135,16 +133,29 @@ impl ReplicatedState {
         Ok(())
     }
 
-    /// Checks that the day's quotas have room for `calls` and `tokens` more, and that one more turn
-    /// may run.
+    /// Checks that the quotas have room for `calls` and `tokens` more, and that one more turn may run.
     pub(super) fn check_quota(
         &self,
         opening: &TurnOpening,
         calls: u64,
         tokens: u64,
     ) -> Result<(), QuotaExceeded> {
+        let terms = &opening.admission_terms;
+        let budgets = || self.config.budgets_of(&opening.project, &opening.tenant);
+        // These come first, so that a refusal does not promise tokens for tomorrow that the month lacks.
+        for (account, limit) in budgets() {
+            let spent = self.period_usage(&account, QuotaUnit::MonthlyTokens, terms.day);
+            let left = limit.saturating_sub(spent.tokens());
+            if tokens > left {
+                return Err(QuotaExceeded::MonthlyTokens {
+                    account,
+                    left,
+                    needed: tokens,
+                });
+            }
+        }
         for (account, policy) in accounts_with_quota(&self.config, &opening.key) {
-            let spent = self.account_usage(&account, opening.admission_terms.day);
+            let spent = self.account_usage(&account, terms.day);
             let running = self.meters.running_turns(&account);
             if let Some(limit) = policy.calls_per_day
                 && calls > limit.saturating_sub(spent.calls)
@@ -171,13 +182,11 @@ impl ReplicatedState {
             {
                 return Err(QuotaExceeded::Concurrent { account, limit });
             }
-            self.check_share(&account, &opening.admission_terms, QuotaUnit::Calls, calls)?;
-            self.check_share(
-                &account,
-                &opening.admission_terms,
-                QuotaUnit::Tokens,
-                tokens,
-            )?;
+            self.check_share(&account, terms, QuotaUnit::Calls, calls)?;
+            self.check_share(&account, terms, QuotaUnit::Tokens, tokens)?;
+        }
+        for (account, _) in budgets() {
+            self.check_share(&account, terms, QuotaUnit::MonthlyTokens, tokens)?;
         }
         Ok(())
     }
@@ -202,7 +211,7 @@ impl ReplicatedState {
 }
 
 /// The accounts of a key and of its project, as far as they have quotas, with their policies.
-pub(super) fn accounts_with_quota<'a>(
+fn accounts_with_quota<'a>(
     config: &'a ReplicatedConfig,
     key: &ApiKeyId,
 ) -> impl Iterator<Item = (QuotaAccountId, &'a Policy)> + use<'a> {
@@ -229,6 +238,7 @@ impl ReplicatedRow for RateLimitBucket {
         match &self.account {
             QuotaAccountId::Key(id) => format!("k{id}"),
             QuotaAccountId::Project(id, tenant) => format!("p{id} {tenant}"),
+            QuotaAccountId::Tenant(id) => format!("t{id}"),
         }
     }
 

@@ -1,6 +1,6 @@
-//! Divides daily quotas between the sites, so that no partition lets them spend more than the whole.
+//! Divides quotas between the sites, so that no partition lets them spend more than the whole.
 //!
-//! Each site begins a day with half. One that runs out asks its partner, which hands over a part of what it
+//! Each site begins a day or a month with half. One that runs out asks its partner, which hands over a part of what it
 //! has left. What a site has handed over is a sum that only grows, so the greater sum wins a merge.
 //!
 //! Recovery uses the same sums. A survivor hands over to itself in the name of its absent partner, which finds its share
@@ -16,9 +16,7 @@ use izar_common::id::TurnId;
 use izar_common::wire::{WireMessage, level};
 
 use super::TurnQuotaCheckInputs;
-use super::usage::UsageCounts;
 use crate::ReplicatedState;
-use crate::access::policy::Policy;
 use crate::base::journal::ApplyJournal;
 pub use crate::base::names::{
     CrossSiteQuotaTransfer, QuotaShareFact, QuotaTransferId, QuotaTransferRequest, QuotaUnit,
@@ -28,29 +26,14 @@ use crate::base::rejection::{CrossSiteRejection, QuotaExceeded};
 use crate::base::rows::{self, ReplicatedRow};
 use crate::partner::bugs::PlantedSiteBug;
 use crate::partner::share_facts::QuotaShareOwner;
+use crate::site_date::DAY_MS;
 
-/// How long after the start of their day the grants are kept. Turns can be resumed on the next day.
-const QUOTA_GRANT_RETENTION_MS: u64 = 7 * 86_400_000;
+/// How long after the start of their period's last day the grants are kept. Turns can be resumed on the next day.
+const QUOTA_GRANT_RETENTION_MS: u64 = 7 * DAY_MS;
 
 /// The parts of quotas that the sites have handed over to each other.
 #[derive(Debug, Default)]
 pub(crate) struct QuotaTransferTable(BTreeMap<QuotaTransferId, CrossSiteQuotaTransfer>);
-
-impl QuotaUnit {
-    pub(crate) fn daily_limit(self, policy: &Policy) -> Option<u64> {
-        match self {
-            Self::Calls => policy.calls_per_day,
-            Self::Tokens => policy.tokens_per_day,
-        }
-    }
-
-    pub(crate) fn amount_in(self, spent: UsageCounts) -> u64 {
-        match self {
-            Self::Calls => spent.calls,
-            Self::Tokens => spent.tokens(),
-        }
-    }
-}
 
 impl QuotaTransferTable {
     pub fn all(&self) -> &BTreeMap<QuotaTransferId, CrossSiteQuotaTransfer> {
@@ -59,10 +42,14 @@ impl QuotaTransferTable {
 
     /// The grants that can be forgotten, oldest first.
     pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = QuotaTransferId> {
-        let expired = self
-            .0
-            .values()
-            .take_while(move |rights| rights.day_began_ms + QUOTA_GRANT_RETENTION_MS <= now_ms);
+        let expired = self.0.values().take_while(move |rights| {
+            let later_days = if rights.grant.unit.is_monthly() {
+                30
+            } else {
+                0
+            };
+            rights.day_began_ms + later_days * DAY_MS + QUOTA_GRANT_RETENTION_MS <= now_ms
+        });
         expired.map(|rights| rights.grant.clone())
     }
 
@@ -127,17 +114,14 @@ impl ReplicatedState {
         }
         let opening = &row.turn.opening;
         let terms = opening.admission_terms;
-        for account in
-            QuotaAccountId::key_and_project(&opening.key, &opening.project, &opening.tenant)
-        {
-            for unit in [QuotaUnit::Calls, QuotaUnit::Tokens] {
+        for account in QuotaAccountId::all(&opening.key, &opening.project, &opening.tenant) {
+            for unit in QuotaUnit::ALL {
                 let mut received = self.received_transfer(lives, &account, &terms, unit);
-                let left = self.remaining_share(&received.grant, terms.day_began_ms);
-                if let Some((left, limit)) = left.zip(self.account_limit(&account, unit))
+                if let Some(left) = self.remaining_share(&received.grant, received.day_began_ms)
                     && left < 0
+                    && let Some(balance) = self.quota_balance(&account, unit, terms.day)
                 {
-                    let used = unit.amount_in(self.account_usage(&account, terms.day));
-                    let taken = i128::from(limit.saturating_sub(used) / 2) - left;
+                    let taken = i128::from(balance.left() / 2) - left;
                     received.amount = received
                         .amount
                         .saturating_add(taken.try_into().unwrap_or(u64::MAX));
@@ -217,8 +201,17 @@ impl ReplicatedState {
         admission_terms: &TurnQuotaCheckInputs,
         unit: QuotaUnit,
     ) -> CrossSiteQuotaTransfer {
+        let TurnQuotaCheckInputs {
+            day, day_began_ms, ..
+        } = *admission_terms;
+        // Summer time can put this an hour off, which is too little to matter to a month's share.
+        let earlier_days = if unit.is_monthly() {
+            u64::from(day.0 % 100).saturating_sub(1)
+        } else {
+            0
+        };
         let grant = QuotaTransferId {
-            day: admission_terms.day,
+            day: unit.period_of(day),
             account: account.clone(),
             unit,
             lives: lives.reversed(),
@@ -226,7 +219,7 @@ impl ReplicatedState {
         CrossSiteQuotaTransfer {
             amount: self.granted_amount(&grant),
             grant,
-            day_began_ms: admission_terms.day_began_ms,
+            day_began_ms: day_began_ms.saturating_sub(earlier_days * DAY_MS),
         }
     }
 
@@ -239,8 +232,7 @@ impl ReplicatedState {
         let spent_alone = -balances.remove(&SiteLife::default()).unwrap_or(0);
         let quota = u64::try_from(i128::from(limit) - spent_alone).unwrap_or(0);
         let own_balance = balances.remove(&self.charged_life()).unwrap_or(0);
-        let mut left =
-            i128::from(self.initial_share(&grant.account, quota, day_began_ms)?) + own_balance;
+        let mut left = i128::from(self.initial_share(grant, quota, day_began_ms)?) + own_balance;
 
         if self.holds_site_share() && !PlantedSiteBug::RestoredSiteKeepsShare.is_planted() {
             for (life, balance) in balances {
@@ -257,8 +249,9 @@ impl ReplicatedState {
 
     /// What each life has received of a grant's quota, less what it has spent and handed over.
     fn balances_by_life(&self, grant: &QuotaTransferId) -> BTreeMap<SiteLife, i128> {
-        let spending = self.ledger.spending_by_life(&grant.account, grant.day);
+        let spending = self.period_usage_by_life(&grant.account, grant.unit, grant.day);
         let mut balances: BTreeMap<_, _> = spending
+            .into_iter()
             .map(|(life, spent)| (life, -i128::from(grant.unit.amount_in(spent))))
             .collect();
 
@@ -282,39 +275,23 @@ impl ReplicatedState {
         balances
     }
 
-    /// The part of a quota with which this site begins a day.
-    fn initial_share(
-        &self,
-        account: &QuotaAccountId,
-        quota: u64,
-        day_began_ms: u64,
-    ) -> Option<u64> {
+    /// The part of a quota with which this site begins a period.
+    fn initial_share(&self, grant: &QuotaTransferId, quota: u64, day_began_ms: u64) -> Option<u64> {
         let partner = self.partner()?;
         // An earlier life cannot have used the quota of a key that was created after it.
-        let created_ms = match account {
+        let created_ms = match &grant.account {
             QuotaAccountId::Key(id) => self.config.keys.get(id)?.created.ms(),
-            QuotaAccountId::Project(..) => 0,
+            QuotaAccountId::Project(..) | QuotaAccountId::Tenant(_) => 0,
         };
         if day_began_ms.max(created_ms) < partner.share_from_ms && !self.holds_site_share() {
             return Some(0);
         }
-        Some(
-            match [self.site(), &partner.site].map(|site| self.forfeits_day(site, day_began_ms)) {
-                [true, false] => 0,
-                [false, true] => quota,
-                _ if *self.site() < partner.site => quota.div_ceil(2),
-                _ => quota / 2,
-            },
-        )
-    }
-
-    pub(super) fn account_limit(&self, account: &QuotaAccountId, unit: QuotaUnit) -> Option<u64> {
-        unit.daily_limit(match account {
-            QuotaAccountId::Key(id) => &self.config.keys.get(id)?.policy,
-            QuotaAccountId::Project(id, tenant) => {
-                let project = self.config.projects.get(id);
-                &project.filter(|project| project.tenant == *tenant)?.policy
-            }
+        let forfeits = |site| !grant.unit.is_monthly() && self.forfeits_day(site, day_began_ms);
+        Some(match [self.site(), &partner.site].map(forfeits) {
+            [true, false] => 0,
+            [false, true] => quota,
+            _ if *self.site() < partner.site => quota.div_ceil(2),
+            _ => quota / 2,
         })
     }
 }

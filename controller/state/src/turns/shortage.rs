@@ -2,11 +2,10 @@
 //!
 //! It only reads. `quota` decides whether a turn opens, and nothing here changes that.
 
-use izar_common::id::ApiKeyId;
 use izar_common::wire::computed_tokens::TURN_ACTIVE_AFTER_LAST_JOB_PERIOD;
 
 use super::TurnRecord;
-use super::quota::{QuotaExceeded, accounts_with_quota};
+use super::quota::QuotaExceeded;
 use super::usage::CalendarDay;
 use crate::ReplicatedState;
 use crate::base::names::{QuotaAccountId, QuotaUnit};
@@ -27,13 +26,6 @@ pub struct TokenShortage {
 }
 
 impl ReplicatedState {
-    /// What a key may still use on a day, whatever is reserved; `None` if neither it nor its project has a token quota.
-    pub fn unused_tokens(&self, key: &ApiKeyId, day: CalendarDay) -> Option<u64> {
-        accounts_with_quota(&self.config, key)
-            .filter_map(|(account, _)| self.unused_tokens_of(&account, day))
-            .min()
-    }
-
     /// The shortage behind a rejection; `None` if the tokens are really used, or another quota is exceeded.
     pub fn token_shortage(
         &self,
@@ -41,31 +33,42 @@ impl ReplicatedState {
         day: CalendarDay,
         now_ms: u64,
     ) -> Option<TokenShortage> {
-        let (account, missing) = match exceeded {
-            QuotaExceeded::Reserved { account } => (account, None),
+        let (account, unit, missing) = match exceeded {
+            QuotaExceeded::Reserved { account } => (account, QuotaUnit::Tokens, None),
             QuotaExceeded::Tokens {
                 account,
                 left,
                 needed,
-            } if *needed <= self.unused_tokens_of(account, day)? => {
-                (account, Some(needed.saturating_sub(*left)))
             }
-            QuotaExceeded::Share(request) if request.received.grant.unit == QuotaUnit::Tokens => {
+            | QuotaExceeded::MonthlyTokens {
+                account,
+                left,
+                needed,
+            } => {
+                let unit = exceeded.exhausted_unit()?;
+                if *needed > self.quota_balance(account, unit, day)?.unused_tokens() {
+                    return None;
+                }
+                (account, unit, Some(needed.saturating_sub(*left)))
+            }
+            QuotaExceeded::Share(request) if request.received.grant.unit.counts_tokens() => {
+                let grant = &request.received.grant;
                 // 0 asks for the whole share back.
                 let missing = Some(request.missing).filter(|missing| *missing > 0);
-                (&request.received.grant.account, missing)
+                (&grant.account, grant.unit, missing)
             }
             _ => return None,
         };
 
         let is_charged = |turn: &TurnRecord| {
             let opening = &turn.opening;
-            opening.admission_terms.day == day
+            unit.period_of(opening.admission_terms.day) == unit.period_of(day)
                 && match account {
                     QuotaAccountId::Key(key) => opening.key == *key,
                     QuotaAccountId::Project(project, tenant) => {
                         opening.project == *project && opening.tenant == *tenant
                     }
+                    QuotaAccountId::Tenant(tenant) => opening.tenant == *tenant,
                 }
         };
         let awaits_release = |turn: &TurnRecord| {
@@ -86,9 +89,19 @@ impl ReplicatedState {
             is_held_by_partner,
         })
     }
+}
 
-    fn unused_tokens_of(&self, account: &QuotaAccountId, day: CalendarDay) -> Option<u64> {
-        let limit = self.account_limit(account, QuotaUnit::Tokens)?;
-        Some(limit.saturating_sub(self.account_usage(account, day).used_tokens()))
+impl QuotaExceeded {
+    /// The unit of the quota, if it has too little left at both sites together.
+    pub fn exhausted_unit(&self) -> Option<QuotaUnit> {
+        match self {
+            Self::Calls { .. } => Some(QuotaUnit::Calls),
+            Self::Tokens { .. } => Some(QuotaUnit::Tokens),
+            Self::MonthlyTokens { .. } => Some(QuotaUnit::MonthlyTokens),
+            Self::Reserved { .. }
+            | Self::Rate { .. }
+            | Self::Concurrent { .. }
+            | Self::Share(_) => None,
+        }
     }
 }

@@ -4,10 +4,13 @@
 //! controller dies, the reservation stays until the agents have reported how far it got (`release`). Totals of keys and
 //! projects are derived from the tallies and never stored.
 //!
-//! Recent tallies are in memory. Older ones are in the [`archive`], and [`gaps`] knows what neither has.
+//! Recent tallies are in memory. Older ones are in the [`archive`], and [`gaps`] knows what neither has. `months` adds
+//! up both for budgets, and [`cached`] counts the prompt tokens that came from a cache.
 
 pub mod archive;
+pub mod cached;
 pub mod gaps;
+mod months;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -19,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{TurnOpening, TurnOutcome, TurnRow};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
-pub use crate::base::names::{CalendarDay, QuotaAccountId, UsageTallyId};
+pub use crate::base::names::{CalendarDay, MonthlyUsageId, QuotaAccountId, UsageTallyId};
 use crate::base::names::{CrossSiteRowId, SiteLife};
 use crate::base::rows::{self, ReplicatedRow};
 
@@ -54,6 +57,9 @@ pub struct DailyUsageTally {
     pub spent: UsageCounts,
 }
 
+/// The version and the content of a tally.
+pub type VersionedUsage = (u64, UsageCounts);
+
 /// The part of a turn's usage that its provider has not reported. Only the audit trail has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnreportedProviderUsage {
@@ -82,6 +88,7 @@ pub(crate) struct UsageLedger {
     /// [`MAX_USAGE_TALLIES_IN_MEMORY`], except in tests.
     pub capacity: usize,
     pub gaps: gaps::LostUsagePeriods,
+    month_totals: months::MonthTotalCache,
 }
 
 /// The tallies of one day, and their totals by life and account.
@@ -92,8 +99,27 @@ struct UsageLedgerDay {
 }
 
 impl DailyUsageTally {
+    /// A turn's part of its tally.
+    fn of_bill(opening: &TurnOpening, bill: TurnBill) -> Self {
+        Self {
+            day: opening.admission_terms.day,
+            tenant: opening.tenant.clone(),
+            project: opening.project.clone(),
+            key: opening.key.clone(),
+            model: opening.deployment.clone(),
+            life: bill.life,
+            version: 0,
+            spent: bill.spent,
+        }
+    }
+
     pub fn tally_key(&self) -> UsageTallyId {
         (self.key.clone(), self.model.clone(), self.life)
+    }
+
+    /// Of two copies of a tally, the one with the greater value is the newer.
+    fn versioned(&self) -> VersionedUsage {
+        (self.version, self.spent)
     }
 }
 
@@ -259,6 +285,7 @@ impl UsageLedger {
         {
             count -= oldest.tallies.len();
             dropped = Some(day);
+            self.month_totals = months::MonthTotalCache::default();
             for tally in oldest.tallies.values() {
                 journal.delete(tally);
                 journal.unqueue_for_partner(tally);
@@ -274,6 +301,7 @@ impl Default for UsageLedger {
             by_day: BTreeMap::new(),
             capacity: MAX_USAGE_TALLIES_IN_MEMORY,
             gaps: gaps::LostUsagePeriods::default(),
+            month_totals: months::MonthTotalCache::default(),
         }
     }
 }
@@ -283,8 +311,9 @@ impl ReplicatedState {
     pub(crate) fn merge_tally(&mut self, journal: &mut ApplyJournal, theirs: &DailyUsageTally) {
         self.prepare_tally(journal, theirs);
         let ours = self.ledger.get(theirs.day, &theirs.tally_key());
-        let ours = ours.map(|ours| (ours.version, ours.spent));
-        if ours < Some((theirs.version, theirs.spent)) {
+        let ours = ours.map(DailyUsageTally::versioned);
+        if ours < Some(theirs.versioned()) {
+            self.update_month_totals(theirs);
             let tally = self
                 .ledger
                 .replace_usage(ours.unwrap_or_default().1, theirs.clone());
@@ -309,17 +338,16 @@ impl ReplicatedState {
         if old.spent == new.spent {
             return;
         }
-        let part = DailyUsageTally {
-            day: opening.admission_terms.day,
-            tenant: opening.tenant.clone(),
-            project: opening.project.clone(),
-            key: opening.key.clone(),
-            model: opening.deployment.clone(),
-            life: new.life,
-            version: 0,
-            spent: new.spent,
-        };
+        let part = DailyUsageTally::of_bill(opening, new);
         self.prepare_tally(journal, &part);
+        let stored = self.ledger.get(part.day, &part.tally_key());
+        let (version, mut spent) = stored.map(DailyUsageTally::versioned).unwrap_or_default();
+        spent.replace(old.spent, new.spent);
+        self.update_month_totals(&DailyUsageTally {
+            version: version + 1,
+            spent,
+            ..part.clone()
+        });
         let tally = self.ledger.replace_usage(old.spent, part);
         tally.version += 1;
         journal.save(tally);

@@ -1,26 +1,29 @@
-//! Daily quotas: the sites spend no more than a quota, and all of it can be spent.
+//! Daily quotas and monthly budgets: the sites spend no more than a quota, and all of it can be spent.
 //!
-//! A meter is a project or a key with a small quota of calls. Only spending that no surviving site knew may
-//! exceed it.
+//! A meter is a project or a key with a small daily quota of calls, or a project or a tenant with the tokens of as many
+//! calls for a month. Only spending that no surviving site knew may exceed it.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::Context;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::fixture::name;
 use izar_state::turns::quota::QuotaExceeded;
-use izar_state::turns::usage::CalendarDay;
+use izar_state::turns::usage::{CalendarDay, QuotaAccountId};
 use izar_state::{Project, Tenant, reports};
 use tokio::task::JoinSet;
 
-use crate::clients;
+use crate::clients::{self, USAGE};
 use crate::controller::Controller;
 use crate::kernel;
 use crate::ledger::{Spending, Told, ledger};
 use crate::trace::{self, fail};
 
-/// The calls that a meter allows in a day.
+/// The calls that a meter allows in its period.
 pub const QUOTA: usize = 8;
+/// What each of them reserves and uses.
+const TOKENS_PER_CALL: u64 = (USAGE.0 + USAGE.1) as u64;
 /// How often the API asks the other site for more before it refuses a request.
 const TRANSFER_ATTEMPTS: usize = 8;
 
@@ -34,7 +37,7 @@ pub enum Answer {
     NoShare,
 }
 
-/// Creates a meter's tenant, project and key. The quota is the project's or the key's, in turn.
+/// Creates a meter's tenant, project and key. The quota is the project's in every other one.
 pub async fn create_meter(controller: Controller, meter: usize) -> anyhow::Result<()> {
     let owner = owner(meter);
     let mut project = Project::new(name(&owner), name(&owner));
@@ -46,11 +49,19 @@ pub async fn create_meter(controller: Controller, meter: usize) -> anyhow::Resul
     } else {
         &mut key.policy
     };
-    policy.calls_per_day = Some(QUOTA as u64);
+    policy.calls_per_day = (!is_monthly(meter)).then_some(QUOTA as u64);
 
     let tenant = Tenant::new(name(&owner));
     controller.propose(Command::PutTenant(tenant)).await?;
     controller.propose(Command::PutProject(project)).await?;
+    if is_monthly(meter) {
+        let accounts = QuotaAccountId::project_and_tenant(&name(&owner), &name(&owner));
+        let budget = Command::SetMonthlyBudget {
+            account: accounts[meter % 2].clone(),
+            tokens: Some(QUOTA as u64 * TOKENS_PER_CALL),
+        };
+        controller.propose(budget).await?;
+    }
     // An earlier attempt may have created it.
     controller.raft.propose(Command::CreateKey(key)).await?;
     Ok(())
@@ -87,12 +98,20 @@ fn owner(meter: usize) -> String {
     format!("meter-{meter}")
 }
 
+fn is_monthly(meter: usize) -> bool {
+    ledger().monthly_meters.contains(&meter)
+}
+
 async fn spend(controller: Controller, meter: usize) -> anyhow::Result<Answer> {
     let site = controller.site;
     let node = &controller.config.node;
     let mut opening = controller.opening(&owner(meter));
     let turn = opening.turn;
-    let day = opening.admission_terms.day;
+    opening.admission_terms.tokens = TOKENS_PER_CALL;
+    let mut day = opening.admission_terms.day;
+    if is_monthly(meter) {
+        day = day.month().last_day_number();
+    }
     let number = clients::add_turn(&mut opening);
     let is_unknown = is_unaware_of_its_loss(&controller);
     ledger().turns[number].spending = Some(Spending {
@@ -108,7 +127,9 @@ async fn spend(controller: Controller, meter: usize) -> anyhow::Result<Answer> {
         trace::note(format_args!("refuses turn {number}: {rejection}"));
         return match rejection {
             CommandRejection::Quota(QuotaExceeded::Share(_)) => Ok(Answer::NoShare),
-            CommandRejection::Quota(QuotaExceeded::Calls { .. }) => {
+            CommandRejection::Quota(
+                QuotaExceeded::Calls { .. } | QuotaExceeded::MonthlyTokens { .. },
+            ) => {
                 check_used_up(meter, day);
                 Ok(Answer::UsedUp)
             }
@@ -118,6 +139,10 @@ async fn spend(controller: Controller, meter: usize) -> anyhow::Result<Answer> {
     ledger().turns[number].opened = Some(Told::now(site));
     trace::note(format_args!("has opened turn {number} of meter {meter}"));
     let spent = ledger().known_spending(meter, day);
+    let month_before = CalendarDay(day.0 - 100);
+    if spent == 1 && is_monthly(meter) && ledger().known_spending(meter, month_before) > 0 {
+        trace::count("BudgetRenewed");
+    }
     if spent > QUOTA && !is_long_over(day) {
         fail(format_args!(
             "a quota is overdrawn: with turn {number} at {node}, meter {meter} has spent {spent} of {QUOTA} calls \
@@ -148,8 +173,8 @@ async fn open(controller: &Controller, opening: Command) -> anyhow::Result<Comma
 
 /// operating.md, on clocks: a clock that is behind charges an earlier day, whose count may have been archived.
 fn is_long_over(day: CalendarDay) -> bool {
-    let today = kernel::true_wall_time().as_secs() / 86_400;
-    u64::from(day.0) + 1 < today
+    let yesterday = kernel::true_wall_time() - Duration::from_hours(24);
+    day < clients::day_at(yesterday.as_millis() as u64)
 }
 
 fn check_used_up(meter: usize, day: CalendarDay) {

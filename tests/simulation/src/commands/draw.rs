@@ -33,6 +33,7 @@ use izar_state::preconditions::CommandPrecondition;
 use izar_state::turns::facts::RequestRoutingFacts;
 use izar_state::turns::quota::{QuotaExceeded, TurnlessRateLimitCharge};
 use izar_state::turns::release::TurnTokenReservationRelease;
+use izar_state::turns::usage::QuotaAccountId;
 use izar_state::turns::user::EndUserDigest;
 use izar_state::turns::{IdempotencyHashes, TurnOpening, TurnOutcome};
 use izar_state::{
@@ -226,6 +227,14 @@ impl Draw {
         one(Command::SharePrefixCache {
             tenant: any(self.config.tenants.keys())?.clone(),
             is_shared: random(),
+        })
+    }
+
+    pub fn set_monthly_budget(&self) -> Drawn {
+        let tenant = name(TENANT);
+        one(Command::SetMonthlyBudget {
+            account: any(QuotaAccountId::project_and_tenant(&self.project, &tenant))?,
+            tokens: random::<bool>().then(|| random_range(100..10_000)),
         })
     }
 

@@ -13,6 +13,10 @@ use crate::world::{SITE_NAMES, World};
 /// Creates a meter with all of its quota left.
 pub fn add_meter(world: &World, site: usize) -> usize {
     let meter = ledger().meters;
+    // The first one is created before the feature level has risen.
+    if meter > 0 && rand::random() {
+        ledger().monthly_meters.push(meter);
+    }
     world.insist(site, move |it| quota::create_meter(it, meter));
     ledger().meters += 1;
     meter

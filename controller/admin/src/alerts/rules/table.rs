@@ -619,7 +619,7 @@ static ALERT_RULE_DEFINITIONS: &[AlertRuleDefinition] = &[
     AlertRuleDefinition {
         name: "IzarQuotaNearlyUsed",
         severity: AlertSeverity::Warning,
-        title: ["A daily quota is nearly used up", "每日配额即将用尽"],
+        title: ["A quota is low or used up", "配额不足或已用尽"],
         advice: [
             "Run `izar usage --quotas`. Raise the quota, or ask its users to slow down.",
             "执行 `izar usage --quotas`；调高配额，或通知使用方降低用量。",

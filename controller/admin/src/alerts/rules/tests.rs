@@ -31,7 +31,7 @@ struct World {
     partner: PartnerSiteReport,
     conflict: RecentCrossSiteConflict,
     last_backup_ms: Option<u64>,
-    quota: DailyQuotaUsage,
+    quota: QuotaUsage,
 }
 
 impl World {
@@ -87,10 +87,12 @@ impl World {
                 at_ms: NOW_MS - SITE_CONFLICT_ALERT_DURATION_MS,
             },
             last_backup_ms: Some(NOW_MS),
-            quota: DailyQuotaUsage {
-                project: "risk".parse().unwrap(),
+            quota: QuotaUsage {
+                tenant: None,
+                project: "risk".parse().ok(),
                 key: None,
                 unit: "calls".into(),
+                period: "day".into(),
                 used: 79,
                 limit: 100,
                 resets_ms: NOW_MS,

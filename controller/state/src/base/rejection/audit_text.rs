@@ -143,8 +143,21 @@ fn of_quota(exceeded: &QuotaExceeded) -> String {
             account_name(account)
         ),
         QuotaExceeded::Share(transfer_request) => format!(
-            "{} has used this site's share of today's quota, and the other site has handed over no more; try the other site",
-            account_name(&transfer_request.received.grant.account)
+            "{} has used this site's share of {} quota, and the other site has handed over no more; try the other site",
+            account_name(&transfer_request.received.grant.account),
+            if transfer_request.received.grant.unit.is_monthly() {
+                "this month's"
+            } else {
+                "today's"
+            }
+        ),
+        QuotaExceeded::MonthlyTokens {
+            account,
+            left,
+            needed,
+        } => format!(
+            "{} has {left} tokens left this month, and the prompt and max_tokens need {needed}",
+            account_name(account)
         ),
     }
 }
@@ -169,6 +182,7 @@ fn account_name(account: &QuotaAccountId) -> String {
     match account {
         QuotaAccountId::Key(_) => "this key".into(),
         QuotaAccountId::Project(id, _) => format!("project {id}"),
+        QuotaAccountId::Tenant(id) => format!("tenant {id}"),
     }
 }
 
@@ -302,6 +316,12 @@ mod tests {
                 reason: "it has no target".into(),
             },
             CommandRejection::Outdated,
+            QuotaExceeded::MonthlyTokens {
+                account: QuotaAccountId::Tenant(id("ward")),
+                left: 2,
+                needed: 3,
+            }
+            .into(),
         ]
     }
 

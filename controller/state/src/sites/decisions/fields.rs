@@ -343,6 +343,10 @@ fn visit_field_pairs(
             SiteSyncedSettingValue::SharedPrefixCache(_, ours),
             SiteSyncedSettingValue::SharedPrefixCache(_, theirs),
         ) => visit("share_prefix_cache", &mut (ours, theirs)),
+        (
+            SiteSyncedSettingValue::MonthlyBudget(_, ours),
+            SiteSyncedSettingValue::MonthlyBudget(_, theirs),
+        ) => visit("tokens_per_month", &mut (ours, theirs)),
         (SiteSyncedSettingValue::Hold(_, ours), SiteSyncedSettingValue::Hold(_, theirs)) => {
             visit("hold", &mut (ours, theirs))
         }
@@ -367,6 +371,7 @@ fn visit_field_pairs(
             | SiteSyncedSettingValue::DisplayName(..)
             | SiteSyncedSettingValue::AcceptedLack(..)
             | SiteSyncedSettingValue::SharedPrefixCache(..)
+            | SiteSyncedSettingValue::MonthlyBudget(..)
             | SiteSyncedSettingValue::DeploymentFields { .. }
             | SiteSyncedSettingValue::OptionFields(..),
             _,

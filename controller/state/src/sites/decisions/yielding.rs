@@ -16,7 +16,9 @@ use super::{SettingId, SiteSyncedSettingValue, VersionedSetting};
 use crate::ReplicatedState;
 use crate::access::tenants::DEFAULT_TENANT_AND_PROJECT;
 use crate::base::journal::ApplyJournal;
-use crate::base::names::{CrossSiteRowId, DisplayNameOwner, RemovedTenantOrProjectId};
+use crate::base::names::{
+    CrossSiteRowId, DisplayNameOwner, QuotaAccountId, RemovedTenantOrProjectId,
+};
 use crate::partner::PartnerReplicationFeed;
 use crate::partner::bugs::PlantedSiteBug;
 use crate::partner::joining::JoiningMark;
@@ -125,12 +127,14 @@ impl PartnerSettings<'_> {
         match ours.subject() {
             SettingId::Tenant(id)
             | SettingId::SharedPrefixCache(id)
+            | SettingId::MonthlyBudget(QuotaAccountId::Tenant(id))
             | SettingId::Removal(RemovedTenantOrProjectId::Tenant(id))
             | SettingId::DisplayName(DisplayNameOwner::Tenant(id)) => self.has_tenant(id),
             SettingId::Project(id)
             | SettingId::Filter(id)
             | SettingId::Guard(id)
             | SettingId::Provider(id, _)
+            | SettingId::MonthlyBudget(QuotaAccountId::Project(id, _))
             | SettingId::Removal(RemovedTenantOrProjectId::Project(id))
             | SettingId::DisplayName(DisplayNameOwner::Project(id, _)) => self.has_project(id),
             SettingId::Deployment(name) => self.uses_name(&name),
@@ -147,6 +151,7 @@ impl PartnerSettings<'_> {
                 matches!(setting_id, SettingId::Key(_)) && !self.withheld.contains(setting_id)
             }),
             SettingId::Key(_)
+            | SettingId::MonthlyBudget(QuotaAccountId::Key(_))
             | SettingId::Model(_)
             | SettingId::Hold(_)
             | SettingId::TextKey(_)

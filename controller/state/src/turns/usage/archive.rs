@@ -13,7 +13,7 @@ use izar_tables::EncodedTableKey;
 use izar_tables::sums::{AntiEntropyBucket, CrossSiteRowCategory};
 use serde::{Deserialize, Serialize};
 
-use super::{DailyUsageTally, UsageCounts};
+use super::{DailyUsageTally, VersionedUsage};
 use crate::ReplicatedState;
 use crate::base::journal::ApplyJournal;
 use crate::base::names::{CalendarDay, CalendarMonth, CrossSiteRowId, MonthlyUsageId};
@@ -26,8 +26,7 @@ const USAGE_TALLIES_ARCHIVED_PER_INSERT: usize = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MonthlyUsageSheet {
     pub name: MonthlyUsageId,
-    /// The version and the content of each day's tally.
-    pub days: BTreeMap<CalendarDay, (u64, UsageCounts)>,
+    pub days: BTreeMap<CalendarDay, VersionedUsage>,
 }
 
 impl MonthlyUsageSheet {
@@ -37,6 +36,22 @@ impl MonthlyUsageSheet {
             let ours = self.days.entry(*day).or_default();
             *ours = (*ours).max(*theirs);
         }
+    }
+
+    pub(super) fn tallies(&self) -> impl Iterator<Item = DailyUsageTally> {
+        let (key, model, life) = &self.name.line;
+        self.days
+            .iter()
+            .map(|(day, (version, spent))| DailyUsageTally {
+                day: *day,
+                tenant: self.name.tenant.clone(),
+                project: self.name.project.clone(),
+                key: key.clone(),
+                model: model.clone(),
+                life: *life,
+                version: *version,
+                spent: *spent,
+            })
     }
 
     fn digest_term(&self) -> (AntiEntropyBucket, u64) {
@@ -51,9 +66,10 @@ impl MonthlyUsageId {
         CrossSiteRowCategory::Contexts.bucket_by_name(self)
     }
 
-    fn key(&self) -> EncodedTableKey {
+    /// The key of the row of kind `R` with this name.
+    pub(super) fn key<R: WireMessage>(&self) -> EncodedTableKey {
         let (key, model, life) = &self.line;
-        sheet_prefix(self.month, Some(&self.project))
+        sheet_prefix::<R>(self.month, Some(&self.project))
             .name(self.tenant.as_str())
             .name(key.as_str())
             .name(model.as_str())
@@ -67,7 +83,7 @@ impl ReplicatedState {
         let first_from = |month| {
             let range = EncodedTableKey::row::<MonthlyUsageSheet>()
                 .prefix_range()
-                .from(sheet_prefix(month, None));
+                .from(sheet_prefix::<MonthlyUsageSheet>(month, None));
             let first: Option<MonthlyUsageSheet> = self.bulk.rows(range).next();
             first.map(|sheet| sheet.name.month)
         };
@@ -82,15 +98,19 @@ impl ReplicatedState {
         month: CalendarMonth,
         project: Option<&ProjectId>,
     ) -> impl Iterator<Item = MonthlyUsageSheet> {
-        self.bulk.rows(sheet_prefix(month, project).prefix_range())
+        self.bulk
+            .rows(sheet_prefix::<MonthlyUsageSheet>(month, project).prefix_range())
     }
 
     pub(crate) fn usage_sheet(&self, name: &MonthlyUsageId) -> Option<MonthlyUsageSheet> {
-        self.bulk.get(&name.key())
+        self.bulk.get(&name.key::<MonthlyUsageSheet>())
     }
 
     /// Merges a sheet from the other site, and sends back what that site lacks.
     pub(crate) fn merge_sheet(&mut self, journal: &mut ApplyJournal, theirs: &MonthlyUsageSheet) {
+        for tally in theirs.tallies() {
+            self.update_month_totals(&tally);
+        }
         if self.store_sheet(journal, theirs.clone()) != *theirs {
             journal.queue_for_partner(theirs);
         }
@@ -121,7 +141,7 @@ impl ReplicatedState {
 
     /// The archived tally with the same day, key, model and life.
     pub(super) fn archived_tally(&self, tally: &DailyUsageTally) -> Option<DailyUsageTally> {
-        let sheet = self.usage_sheet(&MonthlyUsageSheet::from(tally).name)?;
+        let sheet = self.usage_sheet(&MonthlyUsageId::from(tally))?;
         let (version, spent) = *sheet.days.get(&tally.day)?;
         Some(DailyUsageTally {
             version,
@@ -149,24 +169,33 @@ impl ReplicatedState {
     }
 }
 
-fn sheet_prefix(month: CalendarMonth, project: Option<&ProjectId>) -> EncodedTableKey {
-    let key = EncodedTableKey::row::<MonthlyUsageSheet>().bytes(&month.0.to_be_bytes());
+pub(super) fn sheet_prefix<R: WireMessage>(
+    month: CalendarMonth,
+    project: Option<&ProjectId>,
+) -> EncodedTableKey {
+    let key = EncodedTableKey::row::<R>().bytes(&month.0.to_be_bytes());
     match project {
         Some(project) => key.name(project.as_str()),
         None => key,
     }
 }
 
+impl From<&DailyUsageTally> for MonthlyUsageId {
+    fn from(tally: &DailyUsageTally) -> Self {
+        Self {
+            month: tally.day.month(),
+            project: tally.project.clone(),
+            tenant: tally.tenant.clone(),
+            line: tally.tally_key(),
+        }
+    }
+}
+
 impl From<&DailyUsageTally> for MonthlyUsageSheet {
     fn from(tally: &DailyUsageTally) -> Self {
         Self {
-            name: MonthlyUsageId {
-                month: tally.day.month(),
-                project: tally.project.clone(),
-                tenant: tally.tenant.clone(),
-                line: tally.tally_key(),
-            },
-            days: [(tally.day, (tally.version, tally.spent))].into(),
+            name: tally.into(),
+            days: [(tally.day, tally.versioned())].into(),
         }
     }
 }
@@ -187,7 +216,7 @@ impl ReplicatedRow for MonthlyUsageSheet {
     const IS_BULK_ROW: bool = true;
 
     fn id(&self) -> impl AsRef<[u8]> {
-        self.name.key().0.split_off(1)
+        self.name.key::<Self>().0.split_off(1)
     }
 
     fn load(self, state: &mut ReplicatedState) -> Result<(), rows::Error> {
