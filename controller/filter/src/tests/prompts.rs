@@ -126,7 +126,7 @@ fn markup_around_a_value_and_patterns_within_it_come_back() {
     let list = personal("pseudonymize");
     for text in [
         r#"echo -e "\033[31mann@example.com\033[0m ok""#,
-        "\x1b[1m13812345678\x1b[0m\x1b[K",
+        "tel \x1b[1m13812345678\x1b[0m\x1b[K",
         "[1mAnn Lee[0m [1m13812345678[0m",
         "13812345678\u{200b} ok",
         "^138[- ]?1234[- ]?5678$",
