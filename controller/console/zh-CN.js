@@ -603,6 +603,7 @@ export default {
   "Usage up to {0} may be incomplete. {1}": "{0} 及之前的用量可能不完整。{1}",
   "Use a project's key or an administrator's. If you have none, ask your administrator.":
     "请使用项目或管理员的 API Key。如果没有，请向管理员申请。",
+  "unknown": "未知",
   "within the project's quota": "受项目配额限制",
   "{0} is larger than {1}. Add it to a knowledge base instead.": "{0} 超过 {1}，请改为添加到知识库。",
   "{0} is larger than {1}. Split or compress it.": "{0} 超过 {1}，请分段或压缩后再试。",
@@ -950,7 +951,6 @@ export default {
   "ready": "就绪",
   "back-off": "等待重启",
   "fenced": "已停用",
-  "unknown": "未知",
   "healthy": "正常",
   "degraded": "已降级",
   "resetting": "重置中",
