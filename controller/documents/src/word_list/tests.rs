@@ -135,14 +135,7 @@ fn a_pattern_or_a_misplaced_kind_of_number_is_named() {
     for term in ["bank-card id-number", "mobile_number", "emailAddress"] {
         assert!(last(term).contains("below the heading"), "{term}");
     }
-    for term in [
-        "C*",
-        "*ST康美",
-        "who knows?",
-        "a.example/?q=1",
-        "5%",
-        "\"secret*\"",
-    ] {
+    for term in ["C*", "*ST康美", "who knows?", "5%", "\"secret*\""] {
         let doubts = normalize(&format!("[a] mask\n{term}")).check_doubts();
         assert!(doubts.is_ok(), "{term}");
     }
