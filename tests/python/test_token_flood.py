@@ -19,6 +19,7 @@ STREAMS = 2000
 MEMORY_MIB = 1024
 # What a daemon may need beyond the memory of its requests.
 BASE_MIB = 512
+REFUSAL = re.compile(rb'"code":"(rate_limit_exceeded|queue_full|overloaded|memory_share|replicas_full)"')
 
 
 def peak_mib(pid):
@@ -35,7 +36,8 @@ class TokenFlood(Cluster):
         body = json.dumps(fields | {"stream_options": {"include_usage": True}})
         reader, writer = await asyncio.open_connection(host, port, limit=1 << 20)
         writer.write(
-            f"POST /v1/completions HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {self.key}\r\nConnection: close\r\n"
+            f"POST /v1/completions HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n"
+            f"Authorization: Bearer {self.key}\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
         )
         tail, has_begun = b"", False
@@ -46,7 +48,7 @@ class TokenFlood(Cluster):
         writer.close()
         if f'"completion_tokens":{TOKENS}'.encode() in tail and b"[DONE]" in tail:
             return "whole"
-        is_refusal = re.search(rb'"code":"(rate_limit_exceeded|queue_full|overloaded|memory_share|replicas_full)"', tail)
+        is_refusal = REFUSAL.search(tail)
         return "refused" if is_refusal and not has_begun else tail[-300:]
 
     async def capacity(self, count=200):

@@ -76,7 +76,7 @@ impl Agent {
             },
             replica: None,
             plan_version: 0,
-            streams: JobStreams::default(),
+            streams: JobStreams::new(world.servers[index].clone(), world),
             lags_ms: (0..scenario.controllers)
                 .map(|_| world.rng.random_range(0..=scenario.lag_ms))
                 .collect(),
@@ -107,17 +107,28 @@ impl Agent {
         }
     }
 
+    /// Begins a session with a controller that has restarted, and so knows nothing.
+    pub fn report_anew(&mut self) {
+        self.report_due_ms = 0;
+        self.reported_faults = WorkerFaultReport::default();
+        self.reported_work = AgentWorkReport::default();
+    }
+
     pub fn receive(&mut self, message: ToAgent, world: &mut World) {
         match message {
             ToAgent::Submit(id, worker, job) => {
                 let replica = (self.replica.as_ref()).filter(|one| one.spec.worker == worker);
                 let jobs = replica.and_then(Replica::jobs);
-                self.streams.open(id, jobs, *job, world.now_ms);
+                self.streams.open(id, worker, jobs, *job, world);
             }
-            ToAgent::Cancel(id) => self.streams.cancel(id),
+            ToAgent::Resume(id, turn) => self.streams.resume(id, turn, world),
+            ToAgent::Leave(id, departure) => self.streams.leave(id, departure, world),
             ToAgent::Remedy(WorkerFaultCommand::Acquit(request)) => {
                 self.server.crashes.clear_suspect(&request);
                 self.report_due_ms = 0;
+            }
+            ToAgent::Remedy(WorkerFaultCommand::Supersede(job)) => {
+                self.streams.buffer.supersede(job.turn, job.choice)
             }
             ToAgent::Remedy(WorkerFaultCommand::Restart(order)) => {
                 if let Some(replica) = &mut self.replica {

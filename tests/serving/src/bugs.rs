@@ -1,4 +1,4 @@
-//! The bugs that `--bug` plants. Izar 0.3.0 or 0.4.0 had each of them.
+//! The bugs that `--bug` plants. A release of Izar had each of them.
 
 use std::fmt;
 
@@ -24,6 +24,14 @@ pub enum Bug {
     IsolatesWholeAnswers,
     /// A running answer waits for its crashed replica, however long that loads
     AnswersWaitForLoad,
+    /// A job stops 30 s after its first controller has left, although another reads it
+    CutsResumedJobs,
+    /// A controller that stops cancels its jobs
+    StoppingCancelsJobs,
+    /// An agent drops the tokens of a cancelled job
+    ForgetsCancelledTokens,
+    /// Reports wait behind tokens, and only they show that an agent is alive
+    TakesBusyAgentForDead,
 }
 
 impl Bug {
@@ -40,7 +48,11 @@ impl Bug {
             | Self::TakesReadingForSilence
             | Self::TakesWaitingForFailure
             | Self::IsolatesWholeAnswers
-            | Self::AnswersWaitForLoad => return Ok(()),
+            | Self::AnswersWaitForLoad
+            | Self::CutsResumedJobs
+            | Self::StoppingCancelsJobs
+            | Self::ForgetsCancelledTokens
+            | Self::TakesBusyAgentForDead => return Ok(()),
         };
         planted::plant(switch);
         anyhow::ensure!(

@@ -4,7 +4,7 @@
 mod full_scale;
 mod small_scale;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::agent::Agent;
 use crate::clients::{Call, Outcome, POISON_KEY};
@@ -16,6 +16,9 @@ const MAX_POISON_CRASHES: u32 = 3;
 const REFUSED: Outcome = Outcome::Failed("request_crashes_workers");
 
 pub fn at_every_tick(agents: &[Agent], world: &World) -> Result<()> {
+    if let Some(agent) = world.facts.given_up_agents.first() {
+        bail!("a healthy agent was given up: {agent}");
+    }
     if let Fault::Poison(_) = world.scenario.fault {
         check_poison_is_contained(healthy_engines(agents, world), world)?;
     }

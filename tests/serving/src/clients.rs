@@ -22,6 +22,10 @@ use crate::world::{ToController, World};
 
 pub const POISON_KEY: &str = "poison";
 
+/// A client whose connection has broken comes back after at least this time, and at most the other.
+pub const RECONNECT_MS: u64 = 200;
+const MAX_RECONNECT_MS: u64 = 15_000;
+
 const MAX_RETRIES: u32 = 2;
 const MAX_RETRY_AFTER_S: u32 = 60;
 const URGENT_DEADLINE: Duration = Duration::from_secs(2);
@@ -59,8 +63,16 @@ pub struct Call {
     /// When its client gives up.
     pub leaves_ms: u64,
     pub retries: u32,
+    /// The tokens of the answer that its client can resume after.
+    pub received_tokens: u32,
+    /// When its connection broke, until it is back.
+    pub disconnected_ms: Option<u64>,
+    /// How often it was sent as a new request, because its connection broke before the first token.
+    repetitions: u32,
     /// How often its job has lost its worker.
     pub failovers: u32,
+    /// Its controller has cancelled a job of it, to send another.
+    pub has_moved: bool,
     pub interruption: Option<Interruption>,
     /// The code of the first error that it got after it had passed the queue.
     pub error_after_admission: Option<&'static str>,
@@ -115,7 +127,8 @@ pub fn tick(world: &mut World) {
     }
 }
 
-/// Takes the result of an attempt, and retries if that is worthwhile.
+/// Takes the result of an attempt, and retries if that is worthwhile. An attempt that is still pending has lost its
+/// connection.
 pub fn handle_result(number: usize, result: Result<Outcome, Error>, world: &mut World) {
     world.trace(format_args!("call {number}: {result:?}"));
     let call = &mut world.calls[number];
@@ -123,9 +136,16 @@ pub fn handle_result(number: usize, result: Result<Outcome, Error>, world: &mut 
     call.record_placement(world.now_ms);
     call.record_output(world.now_ms);
     match result.map_err(|error| error.http_spec()) {
+        Ok(Outcome::Pending) => {
+            call.disconnected_ms = Some(world.now_ms);
+            call.repetitions += u32::from(call.received_tokens == 0);
+            let delay_ms = world.rng.random_range(RECONNECT_MS..=MAX_RECONNECT_MS);
+            send(number, delay_ms, world);
+        }
         Ok(outcome) => call.outcome = outcome,
         Err(spec) if spec.is_retryable && spec.status >= 429 && call.retries < MAX_RETRIES => {
             call.retries += 1;
+            call.received_tokens = 0;
             let wait_s = (spec.retry_after_s).filter(|wait_s| *wait_s <= MAX_RETRY_AFTER_S);
             send(number, 1_000 * u64::from(wait_s.unwrap_or(1)), world);
         }
@@ -167,7 +187,11 @@ pub fn begin_call_with_blocks(
         took_ms: 0,
         leaves_ms,
         retries: 0,
+        received_tokens: 0,
+        disconnected_ms: None,
+        repetitions: 0,
         failovers: 0,
+        has_moved: false,
         interruption: None,
         error_after_admission: None,
         outcome: Outcome::Pending,
@@ -185,7 +209,7 @@ fn has_poison_crashed(world: &World) -> bool {
     calls.any(|call| call.kind == CallKind::Poison && call.failovers > 0)
 }
 
-fn send(number: usize, delay_ms: u64, world: &mut World) {
+pub fn send(number: usize, delay_ms: u64, world: &mut World) {
     let controller = world.rng.random_range(0..world.scenario.controllers);
     let message = ToController::Call(number);
     (world.to_controllers).send(controller, world.now_ms + delay_ms, message);
@@ -194,7 +218,7 @@ fn send(number: usize, delay_ms: u64, world: &mut World) {
 impl Call {
     /// Probes have the turn 0.
     pub fn turn(&self) -> TurnId {
-        TurnId(self.number as u128 + 1)
+        TurnId((u128::from(self.repetitions) << 64) + self.number as u128 + 1)
     }
 
     pub fn class(&self) -> PriorityClass {

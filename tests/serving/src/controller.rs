@@ -3,10 +3,12 @@
 
 mod probes;
 mod registry;
+mod sessions;
 mod turn;
 
 use std::time::Duration;
 
+use izar_common::quic::ReaderDeparture;
 use izar_common::wire::Extensible;
 use izar_scheduler::outliers;
 use izar_scheduler::planner::{self, PlannerTimestamps};
@@ -14,11 +16,13 @@ use izar_scheduler::queue::DeploymentQueue;
 use izar_scheduler::scaling::{self, Autoscaler};
 use izar_state::command::Command;
 
-use crate::clients;
+use crate::bugs::Bug;
+use crate::clients::{self, Outcome};
 use crate::scenario::Scale;
 use crate::world::{FINE_TICK_MS, ToController, World};
 use probes::ProbePair;
 use registry::Registry;
+use sessions::Sessions;
 use turn::Turn;
 
 /// The controllers lead in turn, each for this long.
@@ -27,8 +31,15 @@ const TERM_MS: u64 = 47_000;
 /// At full scale, the plan hardly changes, and planning each second would take much of a history's time.
 const FULL_SCALE_PLAN_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long a controller takes to restart, and an agent to notice that one was killed.
+const RESTART_MS: u64 = 5_000;
+const IDLE_TIMEOUT_MS: u64 = 5_000;
+
 pub struct Controller {
     pub registry: Registry,
+    sessions: Sessions,
+    /// Until then, it only listens to the agents.
+    serves_from_ms: u64,
     /// One for each model of the route.
     pub queues: [DeploymentQueue; 2],
     scaler: Autoscaler,
@@ -40,6 +51,8 @@ impl Controller {
     pub fn new(index: usize, world: &World) -> Self {
         Self {
             registry: Registry::new(index, world),
+            sessions: Sessions::new(world),
+            serves_from_ms: 0,
             queues: Default::default(),
             scaler: Autoscaler::default(),
             turns: Vec::new(),
@@ -51,16 +64,46 @@ impl Controller {
         !self.probes.is_empty()
     }
 
-    pub fn receive(&mut self, message: ToController, world: &World) {
+    /// Ends its process, and starts another. Its clients lose their connections.
+    pub fn restart(&mut self, is_killed: bool, world: &mut World) {
+        let index = self.registry.index;
+        let how = if is_killed { "is killed" } else { "stops" };
+        world.log(format_args!("c{index} {how}, and starts again"));
+        let departure = if !is_killed && world.has_bug(Bug::StoppingCancelsJobs) {
+            ReaderDeparture::Released
+        } else {
+            ReaderDeparture::Detached
+        };
+        let delay_ms = if is_killed { IDLE_TIMEOUT_MS } else { 0 };
+        self.registry.leave_all(departure, delay_ms, world);
+        for turn in &self.turns {
+            clients::handle_result(turn.call, Ok(Outcome::Pending), world);
+        }
+        *self = Self {
+            serves_from_ms: world.now_ms + RESTART_MS,
+            ..Self::new(index, world)
+        };
+    }
+
+    pub fn receive(&mut self, message: ToController, world: &mut World) {
         match message {
-            ToController::Call(call) => self.turns.push(Turn::new(call, world)),
+            ToController::Call(call) if world.now_ms < self.serves_from_ms => {
+                clients::send(call, clients::RECONNECT_MS, world)
+            }
+            ToController::Call(call) => {
+                world.calls[call].disconnected_ms = None;
+                self.turns.push(Turn::new(call, world));
+            }
             ToController::Config(config) => self.registry.config = config,
-            ToController::Event(id, event) => self.registry.deliver(id, event),
-            ToController::Report(update) => self.registry.handle_update(*update, world),
+            from_agent => self.sessions.receive(from_agent, &mut self.registry, world),
         }
     }
 
     pub fn tick(&mut self, world: &mut World) {
+        self.sessions.tick(&mut self.registry, world);
+        if world.now_ms < self.serves_from_ms {
+            return;
+        }
         self.dispatch_waiting(world);
         self.turns.retain_mut(|turn| {
             let Some(result) = turn.tick(&mut self.registry, &mut self.queues, world) else {

@@ -1,5 +1,8 @@
 //! One history: a site serves, a fault begins and lasts, the fault ends, and the site serves on.
 
+use std::time::Duration;
+
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use crate::agent::Agent;
@@ -7,7 +10,7 @@ use crate::checks;
 use crate::clients::{self, CallKind, Outcome};
 use crate::controller::Controller;
 use crate::engine::{Engine, FailureMode};
-use crate::scenario::{Fault, Scale};
+use crate::scenario::{Disturbance, Fault, Scale};
 use crate::site::Site;
 use crate::world::{FINE_TICK_MS, World};
 
@@ -21,12 +24,16 @@ const FIRST_LOAD_MARGIN_MS: u64 = 15_000;
 /// The operator kills a worker that has given this many tokens to the long stream, which makes four kills.
 const KILL_AFTER_TOKENS: u32 = 45;
 
+/// The time from one controller's restart to the next one's.
+const RESTART_INTERVAL: Duration = Duration::from_secs(100);
+
 pub fn run(world: &mut World) -> anyhow::Result<()> {
     let mut site = Site::deploy(world)?;
     while !is_over(world) {
         let tick_ms = next_tick_ms(&site.controllers, world);
         world.begin_tick(tick_ms);
         apply_fault(&mut site.agents, world)?;
+        restart_in_turn(&mut site, world);
         checks::at_every_tick(&site.agents, world)?;
         clients::tick(world);
         site.tick(world);
@@ -78,6 +85,19 @@ fn apply_fault(agents: &mut [Agent], world: &mut World) -> anyhow::Result<()> {
         kill_under_stream(agents, world);
     }
     Ok(())
+}
+
+fn restart_in_turn(site: &mut Site, world: &mut World) {
+    if world.scenario.disturbance == Some(Disturbance::Restarts)
+        && world.now_ms >= world.scenario.opens_ms()
+        && world.is_due(RESTART_INTERVAL, 0)
+    {
+        let round = world.now_ms / RESTART_INTERVAL.as_millis() as u64;
+        let index = round as usize % site.controllers.len();
+        let is_killed = world.rng.random_ratio(1, 4);
+        site.controllers[index].restart(is_killed, world);
+        site.agents.iter_mut().for_each(Agent::report_anew);
+    }
 }
 
 fn break_busiest_engine(failure: FailureMode, agents: &mut [Agent], world: &World) {

@@ -37,6 +37,14 @@ const FULL_SCALE_FAULTS: [Fault; 6] = [
     Fault::None,
 ];
 
+/// The histories at full scale that have no fault take these in turn.
+const DISTURBANCES: [Option<Disturbance>; 4] = [
+    None,
+    Some(Disturbance::Restarts),
+    Some(Disturbance::BrokenConnections),
+    Some(Disturbance::Congestion),
+];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scale {
     /// Prompts have one token, and models load within seconds. That is enough for most faults, and cheap.
@@ -64,10 +72,22 @@ pub enum Fault {
     Overload(Option<FailureMode>),
 }
 
+/// What happens between the clients and the agents of a busy site, whose engines have no fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disturbance {
+    /// The controllers are restarted in turn. Most stop in order, and some are killed.
+    Restarts,
+    /// The connections of clients break, and they come back within seconds.
+    BrokenConnections,
+    /// For minutes, events come ten times as fast as the controllers can take them.
+    Congestion,
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct Scenario {
     pub scale: Scale,
     pub fault: Fault,
+    pub disturbance: Option<Disturbance>,
     pub controllers: usize,
     pub replicas: u32,
     pub max_replicas: u32,
@@ -117,7 +137,12 @@ impl Scenario {
         let index = seed as usize % seeds_per_round;
         match index.checked_sub(SMALL_SCALE_FAULTS.len()) {
             None => small_scale::draw(SMALL_SCALE_FAULTS[index], rng),
-            Some(index) => full_scale::draw(FULL_SCALE_FAULTS[index], round, rng),
+            Some(index) => {
+                let fault = FULL_SCALE_FAULTS[index];
+                let disturbance = DISTURBANCES[(round + index) % DISTURBANCES.len()];
+                let disturbance = disturbance.filter(|_| fault == Fault::None);
+                full_scale::draw(fault, disturbance, round, rng)
+            }
         }
     }
 

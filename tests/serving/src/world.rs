@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use izar_common::chat::{JobEvent, TokenId, WorkerJob};
 use izar_common::health::AgentReport;
-use izar_common::id::{DeploymentId, NodeId, WorkerId};
+use izar_common::id::{DeploymentId, NodeId, TurnId, WorkerId};
 use izar_common::prefix::{PrefixBlockHasher, PrefixCacheSketch, PromptBlocks};
+use izar_common::quic::ReaderDeparture;
 use izar_common::wire::faults::{JobRequestIdentity, WorkerFaultCommand, WorkerFaultReport};
 use izar_common::wire::work::{AgentWorkReport, ExpectedCacheHit};
 use izar_state::command::{Command, CommandReply};
@@ -48,6 +49,7 @@ pub struct World {
     pub shared_blocks: Rc<PromptBlocks>,
     pub to_agents: MessageQueue<ToAgent>,
     pub to_controllers: MessageQueue<ToController>,
+    pub opened_streams: u64,
     pub calls: Vec<Call>,
     pub facts: Facts,
     pub story: String,
@@ -67,6 +69,12 @@ pub struct Facts {
     pub errors: usize,
     /// The jobs that were failed for making no progress.
     pub silence_timeouts: u32,
+    /// The answers that needed a new job because theirs had been stopped, although it was not being moved.
+    pub continued_answers: u32,
+    /// The jobs that began before a token that their client had.
+    pub repeated_jobs: u32,
+    /// The agents that a controller has taken for dead.
+    pub given_up_agents: BTreeSet<NodeId>,
     /// Where and when a worker of the first model was restarted on a controller's order.
     pub restarts: Vec<(NodeId, u64)>,
     /// When processes that served have ended, for any reason.
@@ -84,7 +92,9 @@ pub struct StreamId {
 
 pub enum ToAgent {
     Submit(StreamId, WorkerId, Box<SubmittedJob>),
-    Cancel(StreamId),
+    /// Goes to every agent. Only one that has the answer replies.
+    Resume(StreamId, TurnId),
+    Leave(StreamId, ReaderDeparture),
     Remedy(WorkerFaultCommand),
 }
 
@@ -99,7 +109,8 @@ pub enum ToController {
     Call(usize),
     Config(Rc<ReplicatedConfig>),
     Report(Box<AgentUpdate>),
-    Event(StreamId, JobEvent),
+    Found(StreamId, NodeId, WorkerId),
+    Event(StreamId, NodeId, JobEvent),
 }
 
 /// An agent's report, with the messages that follow it if they have changed.
@@ -152,6 +163,7 @@ impl World {
                 .into(),
             to_agents: MessageQueue(BTreeMap::new()),
             to_controllers: MessageQueue(BTreeMap::new()),
+            opened_streams: 0,
             calls: Vec::new(),
             facts: Facts::default(),
             story: String::new(),

@@ -27,6 +27,22 @@ fn a_large_model_outlasts_long_prompts_a_crash_and_a_poison() {
 }
 
 #[test]
+fn long_answers_outlast_restarts_broken_connections_and_congestion() {
+    for (seed, bugs) in [
+        (19, &["cuts-resumed-jobs", "stopping-cancels-jobs"][..]),
+        (39, &["forgets-cancelled-tokens"]),
+        (17, &["takes-busy-agent-for-dead"]),
+    ] {
+        let (code, output) = simulate(&format!("--seed {seed}"));
+        assert_eq!(code, Some(0), "{output}");
+        for bug in bugs {
+            let (code, output) = simulate(&format!("--seed {seed} --bug {bug}"));
+            assert_eq!(code, Some(1), "{bug}: {output}");
+        }
+    }
+}
+
+#[test]
 fn suspects_that_wait_for_a_load_leave_the_spared_replica_to_others() {
     let (code, output) = simulate("--seed 1213985302");
     assert_eq!(code, Some(0), "{output}");

@@ -111,7 +111,7 @@ impl Worker {
         Ok(())
     }
 
-    fn submit(&mut self, id: u64, job: &WorkerJob, world: &World) {
+    fn submit(&mut self, id: u64, job: &WorkerJob, world: &mut World) {
         if let ProgressMonitor::External(tracker) = &mut self.monitor {
             let prompt_tokens = if world.has_bug(Bug::TakesReadingForSilence) {
                 1
@@ -123,6 +123,8 @@ impl Worker {
         let call = (!probe::is_probe(job)).then(|| &world.calls[job.prompt[0] as usize]);
         if let Some(call) = call {
             self.sketcher.add_job(id, job, call.blocks.clone());
+            world.facts.repeated_jobs +=
+                u32::from(job.delivered.len() < call.received_tokens as usize);
         }
         self.engine.submit(id, job, call, world.now_ms);
     }

@@ -9,11 +9,14 @@ use super::{MAX_POISON_CRASHES, REFUSED, describe};
 use crate::agent::Agent;
 use crate::clients::{Call, CallKind, Interruption, Outcome};
 use crate::engine::EngineKind;
-use crate::scenario::{Fault, MINUTE_MS};
+use crate::scenario::{Disturbance, Fault, MINUTE_MS};
 use crate::world::World;
 
 /// How long a job may wait at its worker while an equal replica has nothing to do.
 const MAX_WAIT_BESIDE_IDLE_REPLICA_MS: u64 = 2 * MINUTE_MS;
+
+/// How long an engine may compute for a client that has gone.
+const MAX_TIME_WITHOUT_CLIENT_MS: u64 = 2_000;
 
 /// The time to end a worker that hangs, beyond its timeout.
 const HANG_DETECTION_MARGIN_MS: u64 = 10_000;
@@ -46,6 +49,19 @@ pub fn at_every_tick(agents: &[Agent], world: &World) -> Result<()> {
         "a job was failed for its silence, and that counts against its worker"
     );
 
+    ensure!(
+        facts.repeated_jobs == 0,
+        "tokens that a client had were generated again"
+    );
+    if scenario.disturbance == Some(Disturbance::BrokenConnections) {
+        check_unread_jobs_stop(agents, world)?;
+    } else {
+        ensure!(
+            facts.continued_answers == 0,
+            "a job was stopped although its client wanted it"
+        );
+    }
+
     // Traffic may be steered around a server that is always slower.
     let slow_server = (world.servers.first()).filter(|_| scenario.slow_server_factor > 1);
     let mut blamed = facts.blamed_servers.difference(&facts.faulty_servers);
@@ -53,7 +69,8 @@ pub fn at_every_tick(agents: &[Agent], world: &World) -> Result<()> {
         bail!("a healthy worker was taken out, on {server}");
     }
 
-    let knows_waiting_jobs = scenario.engine.kind != EngineKind::ExternalWithoutMetrics;
+    let knows_waiting_jobs = scenario.engine.kind != EngineKind::ExternalWithoutMetrics
+        && scenario.disturbance != Some(Disturbance::Congestion);
     if scenario.fault == Fault::None && slow_server.is_none() && knows_waiting_jobs {
         check_waiting_jobs_move(agents, world)?;
     }
@@ -80,6 +97,20 @@ pub fn at_the_end(healthy: u32, world: &World) -> Result<()> {
             "the broken worker was not ended in time"
         );
         ensure!(healthy == scenario.replicas, "only {healthy} replicas work");
+    }
+    Ok(())
+}
+
+fn check_unread_jobs_stop(agents: &[Agent], world: &World) -> Result<()> {
+    let engines = agents.iter().filter_map(|agent| agent.engine(world));
+    let sequences = engines.flat_map(|engine| engine.batch.sequences());
+    for call in sequences.filter_map(|one| Some(&world.calls[one.call_number?])) {
+        ensure!(
+            (call.disconnected_ms)
+                .is_none_or(|at_ms| world.now_ms <= at_ms + MAX_TIME_WITHOUT_CLIENT_MS),
+            "{} is computed although its client has gone",
+            describe(call)
+        );
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use izar_common::chat::{JobEvent, WorkerJob};
 use izar_common::id::{NodeId, TurnId, WorkerId};
+use izar_common::quic::ReaderDeparture;
 use izar_common::wire::Extensible;
 use izar_common::wire::faults::{JobRequestIdentity, RequestRetryFingerprint, WorkerLostNotice};
 use izar_common::wire::work::{ExpectedCacheHit, PendingPrefill};
@@ -31,11 +32,14 @@ pub struct Registry {
     pub outliers: OutlierDetector,
     /// What agents have not been told yet.
     pub cleared_suspects: Vec<(NodeId, RequestRetryFingerprint)>,
+    /// Its events are late because it is overloaded, so they say nothing about a worker's speed.
+    pub is_held_up: bool,
     prefix_index: PrefixCacheIndex,
     decode_stragglers: StragglerDetector,
     prefill_stragglers: StragglerDetector,
     inboxes: BTreeMap<StreamId, VecDeque<JobEvent>>,
-    opened_streams: u64,
+    /// Where the answers that it has looked for are.
+    found: BTreeMap<StreamId, (NodeId, WorkerId)>,
 }
 
 /// A job on an agent, until [`Registry::close`].
@@ -50,6 +54,8 @@ pub struct JobStream {
     prefill: Option<TokenWindow>,
     /// The tokens that it has decoded since they were last measured.
     decode: Option<TokenWindow>,
+    /// Its first window has the past tokens of a resumed answer.
+    is_replaying: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -60,9 +66,9 @@ struct TokenWindow {
 
 impl Registry {
     pub fn new(index: usize, world: &World) -> Self {
-        let mut fleet = FleetView::new(0);
+        let mut fleet = FleetView::new(world.now_ms);
         for agent in &world.servers {
-            fleet.connect(agent, 0);
+            fleet.connect(agent, world.now_ms);
             let view = fleet.agents.get_mut(agent).expect("it is connected");
             view.engine_offers = world.scenario.engine.offers();
         }
@@ -72,11 +78,12 @@ impl Registry {
             fleet,
             outliers: OutlierDetector::default(),
             cleared_suspects: Vec::new(),
+            is_held_up: false,
             prefix_index: PrefixCacheIndex::default(),
             decode_stragglers: StragglerDetector::default(),
             prefill_stragglers: StragglerDetector::default(),
             inboxes: BTreeMap::new(),
-            opened_streams: 0,
+            found: BTreeMap::new(),
         }
     }
 
@@ -179,14 +186,9 @@ impl Registry {
         submitted: SubmittedJob,
         world: &mut World,
     ) -> JobStream {
-        self.opened_streams += 1;
-        let id = StreamId {
-            controller: self.index,
-            number: self.opened_streams,
-        };
+        let id = self.open_stream(world);
         let agent = self.config.plan.workers[&worker].agent.clone();
         self.fleet.begin_job(&agent, &worker);
-        self.inboxes.insert(id, VecDeque::new());
         let turn = submitted.job.turn;
         let message = ToAgent::Submit(id, worker.clone(), Box::new(submitted));
         world.send_to_agent(&agent, message);
@@ -198,7 +200,60 @@ impl Registry {
             is_sticky: true,
             prefill: None,
             decode: None,
+            is_replaying: false,
         }
+    }
+
+    /// Asks every agent for an answer. [`Registry::resume`] has the result in the next tick.
+    pub fn look_up(&mut self, turn: TurnId, world: &mut World) -> StreamId {
+        let id = self.open_stream(world);
+        for agent in 0..world.servers.len() {
+            (world.to_agents).send(agent, world.now_ms, ToAgent::Resume(id, turn));
+        }
+        id
+    }
+
+    pub fn record_found(&mut self, id: StreamId, agent: NodeId, worker: WorkerId) {
+        let other = self.found.insert(id, (agent, worker));
+        assert_eq!(other, None, "two agents offer the same answer");
+    }
+
+    pub fn resume(&mut self, id: StreamId, turn: TurnId) -> Option<JobStream> {
+        let Some((agent, worker)) = self.found.remove(&id) else {
+            self.inboxes.remove(&id);
+            return None;
+        };
+        self.fleet.begin_job(&agent, &worker);
+        Some(JobStream {
+            id,
+            is_sticky: self.fleet.agents[&agent].is_ejected(&worker),
+            agent,
+            worker,
+            turn,
+            prefill: None,
+            decode: None,
+            is_replaying: true,
+        })
+    }
+
+    /// Leaves all its streams, which the agents notice after `delay_ms`.
+    pub fn leave_all(&self, departure: ReaderDeparture, delay_ms: u64, world: &mut World) {
+        for id in self.inboxes.keys() {
+            for agent in 0..world.servers.len() {
+                let message = ToAgent::Leave(*id, departure);
+                (world.to_agents).send(agent, world.now_ms + delay_ms, message);
+            }
+        }
+    }
+
+    fn open_stream(&mut self, world: &mut World) -> StreamId {
+        world.opened_streams += 1;
+        let id = StreamId {
+            controller: self.index,
+            number: world.opened_streams,
+        };
+        self.inboxes.insert(id, VecDeque::new());
+        id
     }
 
     pub fn close(&mut self, stream: &JobStream, world: &mut World) {
@@ -215,7 +270,10 @@ impl Registry {
             self.record_prefill_rate(stream, stalled, world.now_ms);
         }
         self.fleet.end_job(&stream.agent, &stream.worker);
-        world.send_to_agent(&stream.agent, ToAgent::Cancel(stream.id));
+        world.send_to_agent(
+            &stream.agent,
+            ToAgent::Leave(stream.id, ReaderDeparture::Released),
+        );
     }
 
     pub fn deliver(&mut self, id: StreamId, event: JobEvent) {
@@ -241,7 +299,7 @@ impl Registry {
                     self.inboxes.insert(stream.id, VecDeque::from([loss]));
                 }
             }
-            JobEvent::Done { .. } => {
+            JobEvent::Done { .. } if !stream.is_replaying => {
                 if let Some(window) = stream.decode.filter(|window| window.tokens > 0) {
                     self.record_decode_rate(stream, window, world);
                 }

@@ -7,8 +7,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use izar_common::chat::WorkerJob;
-use izar_common::id::WorkerId;
+use izar_common::id::{NodeId, WorkerId};
 use izar_common::probe;
+use izar_common::wire::Extensible;
+use izar_common::wire::faults::{SupersededJob, WorkerFaultCommand};
 use izar_inference::error::Error;
 use izar_inference::generation::{ChoiceGeneration, OutputProcessingSettings};
 use izar_scheduler::queue::latency_model::JobMeasurement;
@@ -23,11 +25,16 @@ use rand::RngExt;
 use super::registry::{JobStream, Registry};
 use crate::bugs::Bug;
 use crate::clients::Outcome;
-use crate::world::World;
+use crate::engine::EngineKind;
+use crate::scenario::Disturbance;
+use crate::world::{StreamId, ToAgent, World};
 
 const REPLICA_CHECK_MS: u64 = 250;
 const REPLICA_WAIT_MS: u64 = 60_000;
 const WAIT_WITH_FALLBACK_MS: u64 = 10_000;
+
+/// How long a connection lasts on average, if connections break.
+const CONNECTION_LIFE_MS: u64 = 180_000;
 
 static TOKENIZER: LazyLock<Arc<ModelTokenizer>> = LazyLock::new(|| {
     Arc::new(ModelTokenizer::new(&TokenizerBundle::echo()).expect("it is built in"))
@@ -50,6 +57,8 @@ pub struct Turn {
     has_moved: bool,
     /// How often it has left a worker at which it had to wait.
     moves_for_room: u32,
+    /// The agent of its newest job.
+    agent: Option<NodeId>,
     /// The workers that its next job avoids.
     avoid: Vec<WorkerId>,
     /// The workers that have failed since the last token, and the first ones that failed although they were alive.
@@ -60,6 +69,7 @@ pub struct Turn {
 enum Stage {
     Arrived,
     Queued,
+    Resuming(StreamId),
     Placing { from_ms: u64 },
     Running(JobStream),
 }
@@ -95,6 +105,7 @@ impl Turn {
             last_progress_ms: world.now_ms,
             has_moved: false,
             moves_for_room: 0,
+            agent: None,
             avoid: Vec::new(),
             failed_workers: Vec::new(),
             failed_live_workers: Vec::new(),
@@ -130,7 +141,7 @@ impl Turn {
             queue.cancel(ticket);
             queue.finish(ticket, measurement, world.now());
         }
-        let is_admitted = matches!(self.stage, Stage::Placing { .. } | Stage::Running(_));
+        let is_admitted = !matches!(self.stage, Stage::Arrived | Stage::Queued);
         if is_admitted && let Err(error) = &result {
             let first_error = &mut world.calls[self.call].error_after_admission;
             first_error.get_or_insert(error.http_spec().code);
@@ -158,8 +169,20 @@ impl Turn {
         queue: &mut DeploymentQueue,
         world: &mut World,
     ) -> Result<Option<Outcome>, Error> {
+        if let Stage::Resuming(id) = self.stage {
+            self.resume(id, registry, world)?;
+        }
         if world.now_ms >= world.calls[self.call].leaves_ms {
             return Ok(Some(Outcome::Left));
+        }
+        let may_break = world.scenario.disturbance == Some(Disturbance::BrokenConnections)
+            && self.delivered_tokens() > 0;
+        if may_break && world.happens(CONNECTION_LIFE_MS) {
+            return Ok(Some(Outcome::Pending));
+        }
+        let call = &world.calls[self.call];
+        if let (Stage::Arrived, 1..) = (&self.stage, call.received_tokens) {
+            self.stage = Stage::Resuming(registry.look_up(call.turn(), world));
         }
         if let Stage::Arrived = self.stage {
             self.enter(registry, queue, world)?;
@@ -173,6 +196,28 @@ impl Turn {
             self.place(waited_ms, registry, queue, world)?;
         }
         self.pump(registry, world)
+    }
+
+    /// Reads the answer from the agent that has it. If none has, only Izar's engine can compute it again.
+    fn resume(
+        &mut self,
+        id: StreamId,
+        registry: &mut Registry,
+        world: &World,
+    ) -> Result<(), Error> {
+        self.stage = match registry.resume(id, world.calls[self.call].turn()) {
+            Some(stream) => {
+                self.agent = Some(stream.agent.clone());
+                Stage::Running(stream)
+            }
+            None if world.scenario.engine.kind != EngineKind::Izar => {
+                return Err(Error::UnknownStream);
+            }
+            None => Stage::Placing {
+                from_ms: world.now_ms,
+            },
+        };
+        Ok(())
     }
 
     fn enter(
@@ -234,7 +279,15 @@ impl Turn {
     ) -> Result<(), Error> {
         match self.submit(registry, world) {
             Ok(stream) => {
-                queue.mark_counted_as_load(self.ticket.expect("it has passed the queue"));
+                self.count_as_load(queue);
+                if let Some(older) = self.agent.replace(stream.agent.clone())
+                    && older != stream.agent
+                {
+                    let turn = world.calls[self.call].turn();
+                    let job = Extensible(SupersededJob { turn, choice: 0 });
+                    world
+                        .send_to_agent(&older, ToAgent::Remedy(WorkerFaultCommand::Supersede(job)));
+                }
                 world.calls[self.call].record_placement(world.now_ms);
                 self.last_event_ms = world.now_ms;
                 self.last_progress_ms = world.now_ms;
@@ -243,11 +296,18 @@ impl Turn {
             }
             Err(error) if self.may_wait(&error, waited_ms, world) => {
                 if let RoutingError::NoSpareReplica { .. } = error {
-                    queue.mark_counted_as_load(self.ticket.expect("it has passed the queue"));
+                    self.count_as_load(queue);
                 }
                 Ok(())
             }
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// A resumed turn has no ticket.
+    fn count_as_load(&self, queue: &mut DeploymentQueue) {
+        if let Some(ticket) = self.ticket {
+            queue.mark_counted_as_load(ticket);
         }
     }
 

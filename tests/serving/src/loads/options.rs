@@ -72,6 +72,7 @@ impl LoadOptions {
         Ok(Scenario {
             scale: Scale::Full,
             fault: Fault::None,
+            disturbance: None,
             controllers: self.controllers as usize,
             replicas: self.replicas,
             max_replicas: self.replicas,

@@ -4,7 +4,7 @@ use izar_common::wire::agent::ComputeDevice;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::{Fault, MINUTE_MS, Scale, Scenario, Workload, pick};
+use super::{Disturbance, Fault, MINUTE_MS, Scale, Scenario, Workload, pick};
 use crate::engine::{
     CONTEXT_TOKENS, EngineKind, EngineProfile, FailureMode, UNLIMITED_CACHE_TOKENS,
 };
@@ -51,13 +51,19 @@ struct Hardware {
     slow_server_factors: &'static [u64],
 }
 
-pub fn draw(fault: Fault, round: usize, rng: &mut StdRng) -> Scenario {
+pub fn draw(
+    fault: Fault,
+    disturbance: Option<Disturbance>,
+    round: usize,
+    rng: &mut StdRng,
+) -> Scenario {
     let has_fault = fault != Fault::None;
     let replicas = REPLICAS_BY_ROUND[round % REPLICAS_BY_ROUND.len()];
     let hardware = pick(rng, &HARDWARE);
     Scenario {
         scale: Scale::Full,
         fault,
+        disturbance,
         controllers: rng.random_range(1..=2),
         replicas,
         max_replicas: replicas,
@@ -85,6 +91,8 @@ pub fn draw(fault: Fault, round: usize, rng: &mut StdRng) -> Scenario {
             shared_prefix_tokens: if hardware.is_cpu() { 512 } else { 2_048 },
             first_long_answers: if has_fault {
                 replicas + 1
+            } else if disturbance.is_some() {
+                2 * replicas
             } else {
                 pick(rng, &[0, replicas + 1, 2 * replicas])
             },

@@ -20,6 +20,7 @@ pub fn draw(fault: Fault, rng: &mut StdRng) -> Scenario {
     Scenario {
         scale: Scale::Small,
         fault,
+        disturbance: None,
         controllers: rng.random_range(1..=3),
         replicas,
         max_replicas: replicas + rng.random_range(0..=1),

@@ -1,6 +1,6 @@
 //! When the phases of a history begin and end.
 
-use super::{Fault, Scale, Scenario};
+use super::{Disturbance, Fault, Scale, Scenario};
 use crate::engine::FailureMode::{Crawls, FailsRequests, Hangs};
 
 pub const MINUTE_MS: u64 = 60_000;
@@ -11,7 +11,17 @@ pub const WINDOW_MS: u64 = 20_000;
 /// At full scale, the time for the suspects of crashes to read their prompts again, one after another.
 const SUSPECTS_CATCH_UP_MS: u64 = 15 * MINUTE_MS;
 
+/// A congestion begins this often, and lasts this long.
+const CONGESTION_EVERY_MS: u64 = 7 * MINUTE_MS;
+const CONGESTION_MS: u64 = 2 * MINUTE_MS;
+
 impl Scenario {
+    pub fn is_congested(&self, now_ms: u64) -> bool {
+        self.disturbance == Some(Disturbance::Congestion)
+            && (self.fault_begins_ms()..self.closes_ms()).contains(&now_ms)
+            && (now_ms - self.fault_begins_ms()) % CONGESTION_EVERY_MS < CONGESTION_MS
+    }
+
     /// The time to notice that a worker is gone, and to start it again.
     pub fn restart_ms(&self) -> u64 {
         let hangs = matches!(

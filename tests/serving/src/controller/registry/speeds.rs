@@ -23,7 +23,12 @@ impl Registry {
         world: &mut World,
     ) -> Option<String> {
         let now_ms = world.now_ms;
-        if let Some(prefill) = self.end_prefill(stream) {
+        let prefill = self.end_prefill(stream);
+        if self.is_held_up {
+            stream.decode = None;
+            return None;
+        }
+        if let Some(prefill) = prefill {
             self.record_prefill_rate(stream, prefill, now_ms);
         }
         let next_window = TokenWindow {
@@ -35,6 +40,9 @@ impl Registry {
         window.tokens += tokens;
         if now_ms < window.since_ms + MIN_THROUGHPUT_WINDOW_MS {
             stream.decode = Some(window);
+            return None;
+        }
+        if std::mem::take(&mut stream.is_replaying) {
             return None;
         }
         self.record_decode_rate(stream, window, world)

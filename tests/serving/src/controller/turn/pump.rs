@@ -1,10 +1,11 @@
 //! Handles the events of a turn's job, and moves the job when its worker fails, makes no progress, or lets it wait.
-//! Follows `pump.rs` and `pump/waiting.rs` in `controller/inference/src/answer`.
+//! Follows `pump.rs`, `pump/takeover.rs` and `pump/waiting.rs` in `controller/inference/src/answer`.
 
 use std::time::Duration;
 
 use izar_common::chat::JobEvent;
 use izar_common::id::WorkerId;
+use izar_common::wire::faults::JOB_UNREAD_REASON;
 use izar_common::wire::work::JobStage;
 use izar_inference::error::Error;
 use izar_inference::generation::{JobEnd, MAX_JOB_ATTEMPTS};
@@ -37,6 +38,11 @@ impl Turn {
             let worker = stream.worker.clone();
             if let JobEvent::Progress(stage) = event {
                 self.handle_progress(stage, &worker, registry, world);
+                continue;
+            }
+            if matches!(&event, JobEvent::Lost(loss) if loss.reason == JOB_UNREAD_REASON) {
+                world.facts.continued_answers += u32::from(!world.calls[self.call].has_moved);
+                self.resubmit(Vec::new(), 0, registry, world);
                 continue;
             }
             self.record_event(&event, &worker, world);
@@ -85,11 +91,14 @@ impl Turn {
         self.last_event_ms = now_ms;
         self.last_progress_ms = now_ms;
         match event {
-            JobEvent::Tokens { .. } => {
+            JobEvent::Tokens {
+                position, tokens, ..
+            } => {
                 self.failed_workers.clear();
                 (self.first_token).get_or_insert(world.now() - self.dispatched_at);
                 let call = &mut world.calls[self.call];
                 call.first_token_ms.get_or_insert(now_ms);
+                call.received_tokens = call.received_tokens.max(position + tokens.len() as u32);
                 call.record_output(now_ms);
             }
             JobEvent::Done { usage, .. } => {
@@ -158,6 +167,7 @@ impl Turn {
             registry.close(stream, world);
         }
         self.has_moved = true;
+        world.calls[self.call].has_moved = true;
         self.avoid = avoid;
         self.stage = Stage::Placing {
             from_ms: world.now_ms + backoff_ms,
