@@ -134,8 +134,9 @@ class Sources(Ward):
         self.command("knowledge", "reinstate", "ward", file.id)
 
         self.key = self.key_for("chat,models,search")
-        for verb in ("search", "ask"):
-            said = self.command("knowledge", verb, "ward", "velotrin")
+        # The echo model never ends an answer, so `ask` fails after it has shown its sources.
+        for verb, status in (("search", 0), ("ask", 1)):
+            said = self.command("knowledge", verb, "ward", "velotrin", status=status)
             self.assertRegex(said, r"formulary.pdf, page 2 \(added 20..-..-.., state=draft.+\)\n +warning: comments: 1")
             self.assertNotIn("\x1b", said)
         download = ("knowledge", "download", "ward", "formulary.pdf", self.folder / "saved.pdf")
@@ -178,8 +179,10 @@ class Sources(Ward):
     def test_the_command_line_shows_a_subject_and_names_the_right_to_withdraw(self):
         add(self.api, self.store, ("letter.md", b"# Letter\n\nCase number: 4701\n\n## Course\n\nHalve the dose."))
         self.key = self.key_for("chat,models,search")
-        for verb in ("search", "ask"):
-            self.assertIn("\n    subject: Case number: 4701\n", self.command("knowledge", verb, "ward", "dose"))
+        for verb, status in (("search", 0), ("ask", 1)):
+            said = self.command("knowledge", verb, "ward", "dose", status=status)
+            self.assertIn("\n    subject: Case number: 4701\n", said)
+        self.assertIn("the answer is incomplete", said)
         self.assertIn("the operation `files`", self.command("knowledge", "withdraw", "ward", "letter.md", status=1))
 
     def test_a_tenant_without_room_can_still_withdraw(self):

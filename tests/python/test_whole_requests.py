@@ -167,9 +167,9 @@ class WholeRequests(Configured):
         filler = " " * 9000
         self.assertGreater(score(f"a{filler}zzzz", hybrid_search=by_words), score(f"a{filler}b", hybrid_search=by_words))
 
-        start = "a " * 1000
-        scores = [score(start + ending, reranker="cross") for ending in ("", "b " * 300, "c " * 300, "d e " * 150)]
-        self.assertGreater(len(set(scores)), 1, scores)
+        alone = {text: score(text, reranker="cross") for text in ("a " * 600, "the " * 600)}
+        worse, better = sorted(alone, key=alone.__getitem__)
+        self.assertGreater(score(worse + better, reranker="cross"), alone[worse], alone.values())
 
     def test_a_search_refuses_the_fields_that_it_does_not_know(self) -> None:
         store = self.store()
