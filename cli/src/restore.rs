@@ -43,7 +43,8 @@ pub struct RestoreArgs {
     /// been restored, from any backup, since this one was taken
     #[arg(long, value_name = "N")]
     incarnation: Option<u64>,
-    /// Restore even if no list of erasures is next to the backup; erased conversations may come back
+    /// Restore even if the newest list of erasures is not next to the backup; erased conversations and revoked keys
+    /// may come back
     #[arg(long)]
     without_erasures: bool,
     /// Make an isolated copy, to test the backup while the real site runs. It is a single controller, and
@@ -83,11 +84,13 @@ pub async fn restore(args: RestoreArgs, globals: &GlobalArgs) -> anyhow::Result<
     let restore = move |name: &str, open_sibling: SiblingFileOpener<'_>| {
         let chain = BackupChain::open(open_sibling(name)?, &key, open_sibling)?;
         let erasure_lists = erasure_lists::select(&file, &chain.newest.header, &key, open_sibling)?;
-        if let Some(locked) = erasure_lists.missing_key_message {
-            ensure!(args.without_erasures, locked);
+        let lack = erasure_lists.missing_key_message;
+        if let Some(lack) = lack.or(erasure_lists.missing_list_message) {
+            ensure!(args.without_erasures, lack);
         }
         let restore_options = RestoreOptions {
             life_number: args.incarnation,
+            highest_known_life: erasure_lists.highest_life,
             erasure_lists: &erasure_lists.usable,
             without_erasures: args.without_erasures,
             is_drill: args.drill,
@@ -98,10 +101,13 @@ pub async fn restore(args: RestoreArgs, globals: &GlobalArgs) -> anyhow::Result<
     show::print(globals.json, &restored, |report| {
         format_restore_report(report, node.as_str())
     })?;
+    let unknown = if restored.repeats_prohibitions {
+        "No file knows what happened after the newest .izarerased file"
+    } else {
+        "No .izarerased file of version 0.6.0 or later is next to the backup, so the restore cannot know what was forbidden after it"
+    };
     eprintln!(
-        "Keys and certificates that were revoked since the backup are valid again: revoke them again. \
-         Legal holds that were placed since then are gone: place them again. \
-         Data that was erased since then is back, unless an .izarerased file next to the backup lists it: erase it again."
+        "{unknown}: repeat the erasures, revocations, legal holds and withdrawals of that time yourself."
     );
     Ok(())
 }
@@ -208,7 +214,7 @@ pub async fn recover(args: QuorumLossRecoveryArgs, globals: &GlobalArgs) -> anyh
             if !has_erasure_list {
                 let write = |out: &mut dyn Write| {
                     out.write_all(&erasure_label::encode(&header))?;
-                    erasures::write(contents.state().erasures(), &key, out).map(drop)
+                    erasures::write(contents.state(), contents.texts(), &key, out).map(drop)
                 };
                 location::store_blocking(
                     &location,

@@ -2,7 +2,7 @@
 //! master keys.
 //!
 //! A list is the backup's *own* if the site that made it has the backup in its past. Any other list is used
-//! for the ids that it names, and never stops a restore.
+//! for the ids that it names, and for its prohibitions if both have a common past.
 
 use std::collections::BTreeSet;
 
@@ -21,6 +21,10 @@ pub struct UsableErasureLists {
     pub usable: Vec<ErasureListFile>,
     /// An error message, if one of the backup's own lists needs another master key.
     pub missing_key_message: Option<String>,
+    /// An error message, if a later backup of its history has no list.
+    pub missing_list_message: Option<String>,
+    /// The highest life among the site's backups and lists.
+    pub highest_life: u64,
 }
 
 impl UsableErasureLists {
@@ -43,9 +47,18 @@ pub fn select(
         || std::iter::once(backup).chain(stored.iter().flat_map(|candidate| &candidate.header));
     let ancestry = BackupDescendantChecker::new(backup, headers());
 
-    let mut lists = UsableErasureLists::default();
+    let candidates = candidates(runtime.block_on(location.names())?, backup);
+    let of_site = || headers().filter(|header| header.is_same_site(backup));
+    let lives = of_site()
+        .map(|header| header.life_number)
+        .chain(candidates.iter().map(|(parsed, _)| parsed.life_number));
+    let mut lists = UsableErasureLists {
+        highest_life: lives.max().unwrap_or_default(),
+        ..UsableErasureLists::default()
+    };
     let mut covered = BTreeSet::new();
-    for (parsed, name) in candidates(runtime.block_on(location.names())?, backup) {
+    let mut newest_own = backup.position();
+    for (parsed, name) in candidates {
         let origin_header = match parsed.history {
             Some(_) => erasure_label::read(open_sibling(&name)?)
                 .ok()
@@ -62,9 +75,14 @@ pub fn select(
             Some(header) => ancestry.is_ancestor_of(header),
             None => is_later && (parsed.history.is_some() || backup.history.is_none()),
         };
+        if is_own_history {
+            newest_own = newest_own.max(parsed.position());
+        }
+        let has_common_past = |header| ancestry.has_common_past(header);
         let list = ErasureListFile {
             name,
             is_own_history,
+            is_related: is_own_history || origin_header.as_ref().is_some_and(has_common_past),
         };
 
         let is_required = is_own_history && covered.insert((parsed.history, parsed.life_number));
@@ -83,6 +101,16 @@ pub fn select(
         } else {
             lists.usable.push(list);
         }
+    }
+    let unlisted = of_site().filter(|later| {
+        later.history.is_some() && ancestry.is_ancestor_of(later) && later.position() > newest_own
+    });
+    if let Some(later) = unlisted.max_by_key(|later| later.position()) {
+        lists.missing_list_message = Some(format!(
+            "there is no .izarerased file as new as the backup {}, so what was erased or revoked until then would come back; copy {} next to it, or add --without-erasures",
+            later.file_name(),
+            erasure_label::file_name(later)
+        ));
     }
     lists.usable.sort_by_key(|list| !list.is_own_history);
     Ok(lists)

@@ -64,15 +64,14 @@ pub(super) async fn run(
             }
         }
         let header = &loaded.header;
-        if header.conversations {
-            let lists = erasure_lists::select(&backup_path, header, &key, open_sibling)?;
-            if let Some(locked) = &lists.missing_key_message {
-                eprintln!("warning: for a restore, {locked}");
-            } else if !lists.has_own() {
-                loaded.coverage.missing.push("an .izarerased file".into());
-            }
-            erasures::verify(&lists.usable, &key, open_sibling)?;
+        let lists = erasure_lists::select(&backup_path, header, &key, open_sibling)?;
+        if let Some(locked) = &lists.missing_key_message {
+            eprintln!("warning: for a restore, {locked}");
+        } else if lists.missing_list_message.is_some() || (header.conversations && !lists.has_own())
+        {
+            loaded.coverage.missing.push("an .izarerased file".into());
         }
+        erasures::verify(&lists.usable, &key, open_sibling)?;
         anyhow::Ok((loaded, bases, missing))
     };
     let (loaded, bases, missing_segments) =

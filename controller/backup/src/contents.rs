@@ -112,6 +112,10 @@ impl BackupContents {
         }
     }
 
+    pub fn texts(&self) -> &PinnedTextReader {
+        &self.texts
+    }
+
     pub fn state(&self) -> &ReplicatedState {
         &self.state
     }

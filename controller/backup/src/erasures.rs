@@ -1,5 +1,5 @@
 //! The list of erasures that is stored next to backups, so that restoring an older one brings back
-//! nothing that was erased since.
+//! nothing that was erased since. From feature level 6 on, it begins with the prohibitions that a restore repeats too.
 //!
 //! A restore only leaves the list in the data directory. The controller proposes it before it serves,
 //! so members that found different lists still agree.
@@ -15,15 +15,21 @@ use izar_common::id::ProjectId;
 use izar_common::planted_bugs::PlantedBug;
 use izar_common::seal::MasterKey;
 use izar_common::tasks::spawn_blocking;
+use izar_common::wire::WireMessage;
+use izar_common::wire::level::FEATURE_LEVEL_6;
 use izar_common::{blob, durable, wire};
+use izar_state::ReplicatedState;
 use izar_state::command::{Command, CommandRejection, CommandReply};
 use izar_state::erasures::ErasureRecord;
+use izar_state::prohibitions::{MAX_PROHIBITIONS_PER_BATCH, ProhibitionBatch};
+use serde::{Deserialize, Serialize};
 
 use super::chain::SiblingFileOpener;
 use super::{erasure_label, sealed_records};
 use izar_consensus::raft::RaftHandle;
+use izar_consensus::texts::PinnedTextReader;
 
-/// The file in a restored data directory with the erasures that are still to be proposed: a JSON
+/// The file in a restored data directory with the entries that are still to be proposed: a JSON
 /// array with one on each line, or with all on one line if version 0.1.0 wrote it.
 const PENDING_ERASURES_FILE: &str = "erasures.json";
 /// The file with the hash of [`PENDING_ERASURES_FILE`]. Without it, a changed or lost list would bring erased data back
@@ -42,31 +48,68 @@ pub struct ErasureListFile {
     /// Whether the list's history continues the backup. If not, the list erases only the ids that it names: another
     /// history's project of the same name holds other data.
     pub is_own_history: bool,
+    /// Whether the list and the backup have a common past. If not, its prohibitions are about another installation's
+    /// nodes and projects, even if these have the same names.
+    pub is_related: bool,
 }
 
+/// What a restore can say about its lists.
+#[derive(Debug, Default)]
+pub struct ErasureListFindings {
+    /// The projects and tenants that only other histories erased as a whole.
+    pub spared_projects: BTreeSet<ProjectId>,
+    /// Whether a list of the backup's own history is new enough to name prohibitions.
+    pub knows_prohibitions: bool,
+}
+
+/// One record of a list.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum ListEntry {
+    Erasure(ErasureRecord),
+    /// The frame of a [`ProhibitionBatch`], so that it has only one stored form.
+    Prohibitions {
+        frame: Vec<u8>,
+    },
+}
+
+/// Writes the list of a whole state, or of its `detached_copy_with_prohibitions`. Blocks on the disk.
 pub fn write<W: Write>(
-    erasures: impl Iterator<Item = ErasureRecord>,
+    state: &ReplicatedState,
+    texts: &PinnedTextReader,
     key: &MasterKey,
     out: W,
 ) -> anyhow::Result<W> {
     let mut list = sealed_records::SealedRecordWriter::begin(out, key, ERASURES_KEY_PURPOSE)?;
-    for erasure in erasures {
+    // Below that level, the site can still roll back to a version that would refuse such a list.
+    if state.level() >= FEATURE_LEVEL_6 {
+        let read_text = |id| texts.read(id).map(Vec::from);
+        let mut prohibitions = state.prohibitions(read_text).peekable();
+        // Even an empty batch says that the list has them all.
+        loop {
+            let batch = prohibitions.by_ref().take(MAX_PROHIBITIONS_PER_BATCH);
+            list.push(&wire::to_bytes(&ProhibitionBatch(batch.collect())))?;
+            if prohibitions.peek().is_none() {
+                break;
+            }
+        }
+    }
+    for erasure in state.erasures() {
         list.push(&wire::to_bytes(&erasure))?;
     }
     Ok(list.finish()?)
 }
 
-/// Checks every byte of these lists. Those of the backup's own history come first. Returns the names of the projects
-/// and tenants that only other histories erased as a whole.
+/// Checks every byte of these lists. Those of the backup's own history come first.
 pub fn verify(
     lists: &[ErasureListFile],
     key: &MasterKey,
     open_sibling: SiblingFileOpener<'_>,
-) -> anyhow::Result<BTreeSet<ProjectId>> {
+) -> anyhow::Result<ErasureListFindings> {
     read_lists(lists, key, open_sibling, |_| Ok(()))
 }
 
-/// Writes the erasures of these lists into a restored data directory, where they wait to be proposed.
+/// Writes the entries of these lists into a restored data directory, where they wait to be proposed.
 pub(super) fn write_pending(
     lists: &[ErasureListFile],
     key: &MasterKey,
@@ -76,11 +119,11 @@ pub(super) fn write_pending(
     let path = data_dir.join(PENDING_ERASURES_FILE);
     let mut file = BufWriter::new(File::create_new(&path)?);
     let mut is_empty = true;
-    read_lists(lists, key, open_sibling, |erasure| {
+    read_lists(lists, key, open_sibling, |entry| {
         let separator = if is_empty { "[" } else { ",\n" };
         is_empty = false;
         file.write_all(separator.as_bytes())?;
-        Ok(serde_json::to_writer(&mut file, &erasure)?)
+        Ok(serde_json::to_writer(&mut file, &entry)?)
     })?;
     if is_empty {
         return Ok(std::fs::remove_file(path)?);
@@ -93,17 +136,16 @@ pub(super) fn write_pending(
     Ok(hash_file.sync_all()?)
 }
 
-/// Passes each erasure that applies to `sink`, once. Returns the projects and tenants of the erasures that do not
-/// apply.
+/// Passes each entry that applies to `sink`, once.
 fn read_lists(
     lists: &[ErasureListFile],
     key: &MasterKey,
     open_sibling: SiblingFileOpener<'_>,
-    mut sink: impl FnMut(ErasureRecord) -> anyhow::Result<()>,
-) -> anyhow::Result<BTreeSet<ProjectId>> {
-    let mut spared = BTreeSet::new();
+    mut sink: impl FnMut(ListEntry) -> anyhow::Result<()>,
+) -> anyhow::Result<ErasureListFindings> {
+    let mut findings = ErasureListFindings::default();
     let mut seen_hashes = HashSet::new();
-    let mut read_one = |input: Box<dyn Read>, is_own_history: bool| {
+    let mut read_one = |input: Box<dyn Read>, file: &ErasureListFile| {
         let mut list = sealed_records::SealedRecordReader::open(
             erasure_label::read(input)?.1,
             key,
@@ -116,26 +158,30 @@ fn read_lists(
             if lists.len() > 1 && !seen_hashes.insert(blob::hash(&frame)) {
                 continue;
             }
+            if wire::type_of(&frame)? == ProhibitionBatch::MESSAGE_TYPE {
+                findings.knows_prohibitions |= file.is_own_history;
+                let batch: ProhibitionBatch = wire::decode(&frame)?.0;
+                if file.is_related && !batch.0.is_empty() {
+                    sink(ListEntry::Prohibitions { frame })?;
+                }
+                continue;
+            }
             let erasure: ErasureRecord = wire::decode(&frame)?.0;
-            if is_own_history || erasure.targets_one_id() {
-                sink(erasure)?;
+            if file.is_own_history || erasure.targets_one_id() {
+                sink(ListEntry::Erasure(erasure))?;
             } else {
-                spared.insert(erasure.project);
+                findings.spared_projects.insert(erasure.project);
             }
         }
         anyhow::Ok(())
     };
-    for ErasureListFile {
-        name,
-        is_own_history,
-    } in lists
-    {
-        read_one(open_sibling(name)?, *is_own_history).with_context(|| name.clone())?;
+    for file in lists {
+        read_one(open_sibling(&file.name)?, file).with_context(|| file.name.clone())?;
     }
-    Ok(spared)
+    Ok(findings)
 }
 
-/// Checks the pending erasures that a restore has left in a data directory. The returned future proposes them, and
+/// Checks the pending entries that a restore has left in a data directory. The returned future proposes them, and
 /// waits for a quorum as long as it takes.
 pub fn propose_pending(
     raft: RaftHandle,
@@ -156,23 +202,32 @@ pub fn propose_pending(
 
     let lines = read_pending(&path)?;
     Ok(async move {
-        let (sender, mut batches) = tokio::sync::mpsc::channel(1);
+        let (sender, mut commands) = tokio::sync::mpsc::channel(1);
         let reading = spawn_blocking(move || {
-            let mut batch = Vec::new();
+            let mut erasures = Vec::new();
             for line in lines {
-                batch.extend(line?);
-                while batch.len() >= MAX_ERASURES_PER_COMMAND {
-                    sender.blocking_send(batch.drain(..MAX_ERASURES_PER_COMMAND).collect())?;
+                for entry in line? {
+                    match entry {
+                        ListEntry::Erasure(erasure) => erasures.push(erasure),
+                        ListEntry::Prohibitions { frame } => {
+                            let batch = wire::decode(&frame)?.0;
+                            sender.blocking_send(Command::RepeatProhibitions(batch))?;
+                        }
+                    }
+                    if erasures.len() == MAX_ERASURES_PER_COMMAND {
+                        let full = std::mem::take(&mut erasures);
+                        sender.blocking_send(Command::RepeatErasures(full))?;
+                    }
                 }
             }
-            if !batch.is_empty() {
-                sender.blocking_send(batch)?;
+            if !erasures.is_empty() {
+                sender.blocking_send(Command::RepeatErasures(erasures))?;
             }
             anyhow::Ok(())
         });
-        while let Some(batch) = batches.recv().await {
+        while let Some(command) = commands.recv().await {
             if !PlantedBug::SkipsErasuresAfterRestore.is_planted() {
-                propose_until_applied(&raft, Command::RepeatErasures(batch)).await;
+                propose_until_applied(&raft, command).await;
             }
         }
         if !matches!(reading.await, Ok(Ok(()))) {
@@ -190,15 +245,15 @@ pub fn propose_pending(
     })
 }
 
-/// Whether a restore has left erasures that this controller has not proposed yet.
+/// Whether a restore has left entries that this controller has not proposed yet.
 pub fn has_pending(data_dir: &Path) -> bool {
     data_dir.join(PENDING_ERASURES_FILE).exists()
 }
 
-/// The erasures on each line of [`PENDING_ERASURES_FILE`]; none if there is no such file.
+/// The entries on each line of [`PENDING_ERASURES_FILE`]; none if there is no such file.
 fn read_pending(
     path: &Path,
-) -> io::Result<impl Iterator<Item = io::Result<Vec<ErasureRecord>>> + use<>> {
+) -> io::Result<impl Iterator<Item = io::Result<Vec<ListEntry>>> + use<>> {
     let file = path.try_exists()?.then(|| File::open(path)).transpose()?;
     let lines = file
         .into_iter()
@@ -217,7 +272,7 @@ pub(super) async fn propose_until_applied(raft: &RaftHandle, command: Command) {
             // A list can be from a higher feature level than its backup.
             Ok(CommandReply::Rejected(CommandRejection::Level { needed, .. })) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    log::warn!(needed; "the erasures to repeat need a higher feature level; this controller serves once it has risen; see: izar level");
+                    log::warn!(needed; "the erasures or prohibitions to repeat need a higher feature level; this controller serves once it has risen; see: izar level");
                 }
             }
             Ok(_) => return,

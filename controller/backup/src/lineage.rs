@@ -91,6 +91,16 @@ impl<'a> BackupDescendantChecker<'a> {
         };
         is_related && from.position() <= later.position()
     }
+
+    /// Whether `other` descends from the backup, or both from an earlier one.
+    pub fn has_common_past(&self, other: &BackupHeader) -> bool {
+        let history_ids = |header: &BackupHeader| -> BTreeSet<_> {
+            let ancestors = header.history.iter().flat_map(|history| &history.ancestors);
+            let ids = ancestors.map(|(id, _)| *id);
+            ids.chain(header.history_id()).collect()
+        };
+        self.is_ancestor_of(other) || !history_ids(self.ancestor).is_disjoint(&history_ids(other))
+    }
 }
 
 /// Explains why a location holds foreign backups, and what to do about them.

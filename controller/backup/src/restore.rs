@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::BackupArchiveEntry;
 use super::chain::{BackupChain, SiblingFileOpener};
-use super::erasures::{self, ErasureListFile};
+use super::erasures::{self, ErasureListFile, ErasureListFindings};
 use super::load::{ReferencedModel, VerifiedBackup, load};
 use super::receipt::{self, RestoreReceipt};
 use super::segment;
@@ -59,6 +59,9 @@ pub struct RestoreReport {
     /// The projects and tenants that another history erased as a whole, and that this restore keeps.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub spared_projects: BTreeSet<ProjectId>,
+    /// Whether a list next to the backup names the revocations, holds and withdrawals to repeat.
+    #[serde(default)]
+    pub repeats_prohibitions: bool,
     #[serde(flatten)]
     pub coverage: BackupGaps,
 }
@@ -68,7 +71,9 @@ pub struct RestoreReport {
 pub struct RestoreOptions<'a> {
     /// The number of the new life; `None` means the one after the backup's.
     pub life_number: Option<u64>,
-    /// The lists next to the backup, whose erasures the member repeats before it serves.
+    /// The highest life that a file next to the backup shows.
+    pub highest_known_life: u64,
+    /// The lists next to the backup, whose erasures and prohibitions the member repeats before it serves.
     pub erasure_lists: &'a [ErasureListFile],
     /// Whether to continue if none of the lists is from the backup's own history.
     pub without_erasures: bool,
@@ -94,6 +99,13 @@ pub fn restore<R: Read>(
         "--incarnation: {life_number} is not above the backup's own, {}",
         reader.header.life_number
     );
+    // A drill meets no other controller, so it cannot be mistaken for one.
+    let highest = restore_options.highest_known_life;
+    ensure!(
+        life_number > highest || restore_options.is_drill,
+        "the files next to the backup show that the site has had life {highest}, so life {life_number} could lose acknowledged data; restore every controller with --incarnation {}, or higher. To add one controller to the running site, start it with an empty data directory instead",
+        highest.saturating_add(1)
+    );
     ensure!(
         life_number <= MAX_SITE_LIFE_NUMBER,
         "--incarnation: {life_number} is above {MAX_SITE_LIFE_NUMBER}: take the next number after the last life's"
@@ -107,7 +119,7 @@ pub fn restore<R: Read>(
             || !reader.header.conversations,
         "there is no .izarerased file next to the backup that is as new and of its history, so erased conversations could come back; copy the newest one there, or add --without-erasures"
     );
-    let spared_projects = erasures::verify(restore_options.erasure_lists, key, open_sibling)?;
+    let findings = erasures::verify(restore_options.erasure_lists, key, open_sibling)?;
 
     let existed = options.data_dir.exists();
     rebuild::claim_for_restore(options)?;
@@ -117,7 +129,7 @@ pub fn restore<R: Read>(
         models_folder,
         life_number,
         restore_options,
-        spared_projects,
+        findings,
     )
     .map_err(|error| match rebuild::abort_restore(options, existed) {
         Ok(()) => error,
@@ -132,7 +144,7 @@ fn write_member<R: Read>(
     models_folder: &Path,
     life_number: u64,
     restore_options: RestoreOptions<'_>,
-    spared_projects: BTreeSet<ProjectId>,
+    findings: ErasureListFindings,
 ) -> anyhow::Result<RestoreReport> {
     let key = chain.key;
     let open_sibling = chain.open_sibling;
@@ -187,7 +199,8 @@ fn write_member<R: Read>(
         digest: rebuild::row_digest(options)?,
         models,
         drill: restore_options.is_drill,
-        spared_projects,
+        spared_projects: findings.spared_projects,
+        repeats_prohibitions: findings.knows_prohibitions,
         coverage: verified.coverage,
     })
 }

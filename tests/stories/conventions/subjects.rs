@@ -28,6 +28,7 @@ const ORDER: &[&str] = &[
     "reports",
     "config",
     "preconditions",
+    "prohibitions",
     "command",
     "tables",
     "apply",

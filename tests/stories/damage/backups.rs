@@ -57,7 +57,7 @@ fn a_backup_that_lacks_texts_fails_and_replaces_no_complete_one() {
         text(&empty),
     ]);
     assert!(said.success && said.stdout.contains("MISSING"), "{said:?}");
-    assert!(said.stderr.contains("revoke them again"), "{said:?}");
+    assert!(said.stderr.contains("repeat the erasures"), "{said:?}");
     site.finish(&["stored texts are", "omits unreadable"]);
 }
 

@@ -1,6 +1,7 @@
 //! The commands and rows of wipes, and of the erasure of end users.
 
-use izar_common::id::{ContextId, ItemId, TurnId};
+use izar_common::id::{ContextId, ItemId, NodeRole, TurnId};
+use izar_common::tls::Revocation;
 use izar_common::wire::level;
 use izar_state::base::rows::EncodedRow;
 use izar_state::cluster::level::ProgramVersion;
@@ -9,6 +10,7 @@ use izar_state::conversations::background::BackgroundRequest;
 use izar_state::conversations::{ConversationExchange, TurnConversationLink};
 use izar_state::erasures::ErasureRecord;
 use izar_state::items::{self, ItemKind, ProjectItem, ProjectItemPart};
+use izar_state::prohibitions::{Prohibition, ProhibitionBatch};
 use izar_state::retention::ErasureCommand;
 use izar_state::turns::user::EndUserDigest;
 use izar_state::{ReplicatedState, fixture};
@@ -59,6 +61,23 @@ pub fn rows() -> Vec<EncodedRow> {
     let mut state = wiped();
     fixture::apply(&mut state, vec![submit_for_user()]);
     state.rows().collect()
+}
+
+/// One prohibition of each kind.
+pub fn prohibitions() -> ProhibitionBatch {
+    let revocation = Revocation {
+        role: NodeRole::Agent,
+        node: name("a1"),
+        before_s: 0,
+    };
+    let commands = vec![fixture::create_key("k"), Command::RevokeKey(name("k"))];
+    let mut state = ReplicatedState::new(name("east"));
+    fixture::apply(&mut state, commands);
+
+    let mut all: Vec<_> = state.prohibitions(|_| None).collect();
+    all.push(Prohibition::Certificates(revocation));
+    all.push(Prohibition::Withdrawal(part(7).into(), vec![9]));
+    ProhibitionBatch(all)
 }
 
 fn submit_for_user() -> Command {

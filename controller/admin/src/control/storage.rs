@@ -114,15 +114,16 @@ impl ControlApi {
     }
 }
 
-/// `GET /v1/backup/erasures`: the sealed list of erasures.
+/// `GET /v1/backup/erasures`: the sealed list of erasures and prohibitions.
 pub(super) async fn erasures(State(control): ControlApiState) -> Response {
+    let texts = control.deps.raft.text_store().pin();
     let state_copy = control
         .deps
         .raft
         .state()
-        .read(izar_state::ReplicatedState::detached_copy);
+        .read(izar_state::ReplicatedState::detached_copy_with_prohibitions);
     streaming_response(spawn_chunk_writer(move |out| {
-        erasures::write(state_copy.erasures(), &control.deps.master_key, out).map(drop)
+        erasures::write(&state_copy, &texts, &control.deps.master_key, out).map(drop)
     }))
 }
 

@@ -109,8 +109,10 @@ async fn take(controller: Controller) -> anyhow::Result<Backup> {
             piece => bytes.extend_from_slice(&piece),
         }
     }
-    let state = raft.state().read(ReplicatedState::detached_copy);
-    let erasures = erasures::write(state.erasures(), master_key, Vec::new())?;
+    let state = raft
+        .state()
+        .read(ReplicatedState::detached_copy_with_prohibitions);
+    let erasures = erasures::write(&state, &raft.text_store().pin(), master_key, Vec::new())?;
 
     let (header, _) = BackupHeader::read(&mut &bytes[..])?;
     let stored = LastBackup {
@@ -149,6 +151,7 @@ fn run_restore(
             erasure_lists: &[ErasureListFile {
                 name: LIST.into(),
                 is_own_history: true,
+                is_related: true,
             }],
             ..RestoreOptions::default()
         };
