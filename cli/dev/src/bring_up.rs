@@ -60,6 +60,8 @@ const LOG_TAIL_LINES: usize = 5;
 pub struct DevDeploymentSpec<'a> {
     pub model: &'a DevModelSource,
     pub replicas: u32,
+    /// Whether it gets its replicas even if an operator stopped it in an earlier run.
+    pub starts_if_stopped: bool,
     pub max_batch: Option<u32>,
     pub max_context: Option<u32>,
     pub quant: Option<WeightQuantization>,
@@ -144,6 +146,11 @@ async fn run_steps(
         Some(spec) => deploy(&admin, spec).await?,
         None => kept_deployment(&admin).await?,
     };
+    if deployment.wanted == 0 {
+        let name = &deployment.name;
+        eprintln!("izar dev: {name} stays stopped; to start it, run: izar models scale {name} 1");
+        return Ok((keys, deployment));
+    }
     if spec.is_none() && is_idle(&deployment) {
         return Ok((keys, deployment));
     }
@@ -172,10 +179,11 @@ async fn deploy(
         .post_with_timeout("/v1/models", &request, MODEL_IMPORT_TIMEOUT)
         .await
         .context("import the model")?;
+    let stays_stopped = !spec.starts_if_stopped && is_stopped(admin, spec.model.name()).await?;
     let request = json!({
         "name": spec.model.name(),
         "model": existing_revision(admin, spec).await?.unwrap_or(model.revision),
-        "replicas": spec.replicas,
+        "replicas": if stays_stopped { 0 } else { spec.replicas },
         "max_batch": spec.max_batch,
         "max_context": spec.max_context,
         "quant": spec.quant,
@@ -212,6 +220,13 @@ async fn kept_deployment(admin: &AdminClient) -> anyhow::Result<DeploymentView> 
     best.context(
         "this folder serves no model; name one with --model, such as echo, which needs no download",
     )
+}
+
+/// Whether an operator stopped this deployment in an earlier run.
+pub async fn is_stopped(admin: &AdminClient, name: &str) -> anyhow::Result<bool> {
+    let list: DeploymentList = admin.get("/v1/deployments").await?;
+    let mut deployments = list.deployments.iter();
+    Ok(deployments.any(|one| one.name.as_str() == name && one.wanted == 0))
 }
 
 fn is_idle(deployment: &DeploymentView) -> bool {

@@ -5,12 +5,12 @@
 //! They are fetched and deployed once chats are answered, and nothing depends on them. So a failure
 //! is one line of text.
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use izar_admin_types::{DeploymentView, ModelView};
 use izar_client::admin::{AdminClient, MODEL_IMPORT_TIMEOUT};
 use serde_json::json;
 
-use super::bring_up::wait_for_replicas;
+use super::bring_up::{is_stopped, wait_for_replicas};
 use super::hub_model::HubModelSpec;
 use super::layout::DevClusterLayout;
 
@@ -75,6 +75,10 @@ async fn deploy(layout: &DevClusterLayout, extra: &ExtraModelDownload) -> anyhow
         .first()
         .context("the cluster has no controller")?;
     let admin = AdminClient::new(first_controller.admin_socket.clone());
+    ensure!(
+        !is_stopped(&admin, name).await?,
+        "{name} stays stopped; to start it, run: izar models scale {name} 1"
+    );
     let request = json!({ "name": name, "path": hub_model.path()? });
     let model: ModelView = admin
         .post_with_timeout("/v1/models", &request, MODEL_IMPORT_TIMEOUT)

@@ -80,7 +80,7 @@ pub struct DevArgs {
     /// Also serve SmolVLM-256M, which reads images (a download of 520 MB)
     #[arg(long)]
     vision: bool,
-    /// Number of replicas [default: one for each agent]
+    /// Number of replicas [default: one for each agent, or none if you have stopped the model]
     #[arg(long)]
     replicas: Option<u32>,
     /// Maximum number of requests that one replica processes concurrently [default: as in izar
@@ -338,6 +338,7 @@ async fn serve(
     let deployment_spec = model.map(|model| bring_up::DevDeploymentSpec {
         model,
         replicas: args.replicas.unwrap_or(args.agents as u32),
+        starts_if_stopped: args.replicas.is_some(),
         max_batch: args.max_batch.or(model.default_max_batch()),
         max_context: args.max_context,
         quant: args.quant,
