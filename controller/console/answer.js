@@ -71,6 +71,13 @@ export class Answer {
     }
   }
 
+  markStopped() {
+    const note = this.text
+      ? t("Stopped. The conversation keeps the answer up to here.")
+      : t("Stopped before the answer began, so the conversation does not keep this question.");
+    this.#figures.before(h("div", { class: "warning" }, note));
+  }
+
   /** Adds the buttons of an answer that has ended. @param {() => void} retry */
   offerActions(retry) {
     const again = button(t("Retry"), retry, { class: "small retry" });

@@ -1,6 +1,9 @@
 // Calls the controllers. If one stops answering, the page moves to the next.
 //
 // The key or token lives in sessionStorage, so it ends with the tab. It is only ever sent in a header.
+//
+// Read-only mode is enforced here: every call but a GET counts as a change, unless it is made with `get`, `consult`
+// or `infer`.
 
 import { reworded } from "./messages.js";
 import { t } from "./text.js";
@@ -33,17 +36,36 @@ export class Refusal extends Error {
 }
 
 export const session = {
+  /** It is not stored, so every page load begins read-only. */
+  allowsChanges: false,
+  /** Called when a controller no longer accepts the key or token of the sign-in. */
+  onExpired: () => {},
   get secret() {
     return sessionStorage.secret;
   },
   begin: (secret) => sessionStorage.setItem("secret", secret),
-  end: () => ["secret", "projectSecret"].forEach((name) => sessionStorage.removeItem(name)),
+  end() {
+    ["secret", "projectSecret", "launch"].forEach((name) => sessionStorage.removeItem(name));
+    session.allowsChanges = false;
+    session.onExpired = () => {};
+  },
   /** The key for the ordinary API, which takes no token of the identity provider. */
   get projectSecret() {
     return sessionStorage.projectSecret ?? (sessionStorage.secret?.startsWith("sk-izar-") ? sessionStorage.secret : "");
   },
   useProjectKey: (secret) => sessionStorage.setItem("projectSecret", secret),
 };
+
+/** Throws while the console is read-only. */
+export function requireChanges() {
+  if (!session.allowsChanges) throw new Error(t("Read-only until you allow changes."));
+}
+
+/** The error for a refused call. It ends the session if the call used the sign-in's secret, and that no longer works. */
+export function refusal(secret, status, error, retryAfter) {
+  if (status === 401 && secret === session.secret) session.onExpired();
+  return new Refusal(status, error, retryAfter);
+}
 
 /** The current controller. */
 export const endpoint = () => origins[0];
@@ -76,7 +98,7 @@ export async function send(method, path, { body, secret = session.secret, signal
   const { error } = await response.json().catch(() => ({}));
   // Without our own error, it came from a proxy whose controller is down.
   if (!error) throw new Error(`HTTP ${response.status}`);
-  throw new Refusal(response.status, error, response.headers.get("Retry-After"));
+  throw refusal(secret, response.status, error, response.headers.get("Retry-After"));
 }
 
 /** Reads from the admin API. A question that must not appear in a URL goes into `body`. */
@@ -86,14 +108,28 @@ export const get = (path, ms = READ_MS, body) => read(`/admin/v1/${path}`, sessi
 export const list = async (name) => (await get(`${name}?stale=true`, SLOW_MS))[name];
 
 /** Changes something through the admin API. */
-export const change = (method, path, body, ms = WRITE_MS) => write(method, `/admin/v1/${path}`, body, session.secret, ms);
-
-/** Calls the ordinary API with a project's key. */
-export function call(method, path, body, secret = session.projectSecret) {
-  return withinRate(() => (method === "GET" ? read(path, secret, WRITE_MS) : write(method, path, body, secret, SLOW_MS)));
+export async function change(method, path, body, ms = WRITE_MS) {
+  requireChanges();
+  return ordered.change(method, path, body, ms);
 }
 
-/** Asks a model, which may take as long as a recording needs. @param {string} path @param {Fields | FormData} body */
+/** Asks the admin API something that changes nothing, but that only the current controller should work on. */
+export const consult = (path, body, ms = WRITE_MS) => write("POST", `/admin/v1/${path}`, body, session.secret, ms);
+
+/** Calls the ordinary API with a project's key. */
+export async function call(method, path, body, secret = session.projectSecret) {
+  if (method === "GET") return withinRate(() => read(path, secret, WRITE_MS));
+  requireChanges();
+  return ordered.call(method, path, body, secret);
+}
+
+/** For the later steps of a download or an upload that began while changes were allowed. They are not left half done. */
+export const ordered = {
+  change: (method, path, body, ms) => write(method, `/admin/v1/${path}`, body, session.secret, ms),
+  call: (method, path, body, secret) => withinRate(() => write(method, path, body, secret, SLOW_MS)),
+};
+
+/** Asks a model or a search, which may take as long as a recording needs. @param {string} path @param {Fields | FormData} body */
 export const infer = (path, body) => withinRate(() => write("POST", path, body, session.projectSecret, FILE_MS));
 
 /** Reads a file from the ordinary API. @returns {Promise<Blob>} */

@@ -3,6 +3,7 @@
 
 import { SLOW_MS, change, get } from "./api.js";
 import { latest, refuseConflict } from "./conflicts.js";
+import { shownWhile } from "./dependents.js";
 import { button, confirm, h, told } from "./dom.js";
 import { amount, changed, choice, converted, grid, more, names, pairs, text } from "./forms.js";
 import { deploymentHash } from "./kinds.js";
@@ -20,8 +21,9 @@ const PAUSE_MS = 300;
  * @param {Model[]} models
  * @param {Partial<Deployment>} was Has no name if it is new.
  * @param {() => unknown} [ended]
+ * @param {HTMLElement} [dependents] Names what depends on the deployment.
  */
-export function deploy(state, models, was, ended) {
+export function deploy(state, models, was, ended, dependents) {
   const revisions = models.map((one) => [one.revision, `${one.name} (${one.revision.slice(0, 6)})`]);
   const model = choice(t("Model"), revisions, was.revision, { disabled: !was.name });
   const chosen = () => models[model.input.selectedIndex];
@@ -98,12 +100,13 @@ export function deploy(state, models, was, ended) {
     return order;
   }
   const controls = [grid({ model, name, ...basic }), more({ ...rare, ...placement })];
+  const endsService = () => model.isChanged() || (basic.replicas.isChanged() && basic.replicas.read() === 0);
 
   confirm(
     {
       title: was.name ? t("Edit {0}", was.name) : t("Deploy {0}", chosen().name),
       verb: was.name ? t("Save") : t("Deploy"),
-      fields: [controls, verdictOn(readOrder, controls)],
+      fields: [controls, dependents && shownWhile(dependents, controls, endsService), verdictOn(readOrder, controls)],
       wide: true,
     },
     async () => {
@@ -129,12 +132,12 @@ export function deploy(state, models, was, ended) {
  * A button that leads to `open`. While the console is read-only, it says that it also allows changes.
  * @param {State} state @param {string} label @param {() => void} open
  */
-export function deployOffer(state, label, open) {
+export function deployOffer(state, label, open, lockedLabel = t("Allow changes and deploy")) {
   function press() {
     if (!state.allowsChanges) state.toggleChanges();
     open();
   }
-  return state.roles.includes("system") && button(state.allowsChanges ? label : t("Allow changes and deploy"), press);
+  return state.roles.includes("system") && button(state.allowsChanges ? label : lockedLabel, press);
 }
 
 /**

@@ -2,6 +2,7 @@
 // One deployment's page: its state, how to call it, its settings, its traffic, and its workers with their logs.
 
 import { change, list } from "./api.js";
+import { dependentsOfDeployment } from "./dependents.js";
 import {
   changeButtons,
   condition,
@@ -9,6 +10,7 @@ import {
   device,
   precision,
   servingOutdated,
+  startButton,
   tryLink,
   watchDeployments,
 } from "./deployments.js";
@@ -16,7 +18,7 @@ import { button, confirm, h } from "./dom.js";
 import { address, examples, modelSnippets } from "./examples.js";
 import { plots } from "./history.js";
 import { KINDS, kindOf } from "./kinds.js";
-import { Loaded, listing, lock, muted, remark } from "./parts.js";
+import { Loaded, action, listing, lock, muted, remark } from "./parts.js";
 import { ask, listRequests } from "./requests.js";
 import { scalingTable } from "./scaling.js";
 import { duration, number, size, t } from "./text.js";
@@ -49,13 +51,15 @@ export function deploymentPage(state, name) {
     if (!deployment) return h("section", { class: "card" }, empty(t("There is no deployment {0}.", name)));
     const model = modelOf();
     const kind = kindOf(model?.architecture);
+    const isStopped = condition(deployment) === "stopped";
+    const { reload } = deployments.data;
     return [
       h(
         "div",
         { class: "row toolbar" },
-        tryLink(kind, name, "primary"),
+        isStopped ? startButton(state, name, reload) : tryLink(kind, name, "primary"),
         state.may("system")
-          ? [changeButtons(state, name, deployments.data.reload), button(t("Remove"), () => remove(state, name))]
+          ? [changeButtons(state, name, isStopped, reload), action(state, t("Remove"), () => remove(state, deployment))]
           : lock(state, "system"),
       ),
       h("div", null, problems(deployment)),
@@ -96,11 +100,13 @@ export function deploymentPage(state, name) {
   };
 }
 
-/** @param {State} state @param {string} name */
-function remove(state, name) {
+/** @param {State} state @param {Deployment} deployment */
+async function remove(state, deployment) {
+  const { name } = deployment;
   const question = {
     title: t("Remove {0}?", name),
     effect: t("Requests for it will fail. The model stays in the library."),
+    fields: await dependentsOfDeployment(deployment),
     verb: t("Remove"),
     danger: true,
   };

@@ -2,12 +2,13 @@
 // Deployments as rows: their state in one word, and the buttons that try and change them.
 
 import { list } from "./api.js";
-import { deploy } from "./deploy.js";
+import { dependentsOfDeployment } from "./dependents.js";
+import { deploy, deployOffer } from "./deploy.js";
 import { button, h } from "./dom.js";
 import { showExamples } from "./examples.js";
 import { KINDS, deploymentHash, kindOf, playgroundHash } from "./kinds.js";
 import { Loaded, action, muted } from "./parts.js";
-import { scale } from "./scaling.js";
+import { scale, start, stop } from "./scaling.js";
 import { latency, number, t } from "./text.js";
 import { badge, cause, meter, table } from "./views.js";
 
@@ -59,13 +60,16 @@ export function condition(deployment) {
  * The same for a row of the overview, which is newer than `deployment` but says less.
  * @param {DeploymentRow} row @param {Deployment} [deployment]
  */
-function rowCondition({ ready, serving_outdated, wanted, detail }, deployment) {
+function rowCondition({ ready, serving_outdated, wanted, asleep, detail }, deployment) {
   if (deployment?.ready === ready && desired(deployment) === wanted) return condition(deployment);
-  if (wanted === 0) return "unloaded";
+  if (wanted === 0) return asleep ? "asleep" : "stopped";
   if (serving_outdated) return "updating";
   if (ready > 0) return ready >= wanted ? "ready" : "partly ready";
   return !detail || STARTING.some((state) => detail.includes(`: ${state}`)) ? "starting" : "unavailable";
 }
+
+/** @param {DeploymentRow} row */
+export const isStoppedRow = (row) => rowCondition(row) === "stopped";
 
 /** How many missing replicas are only starting, and have not had to restart. @param {Site} site */
 export function startingReplicas({ deployments, workers }) {
@@ -92,8 +96,16 @@ export const precision = ({ engine, quant }) => (engine ? t("set by {0}", engine
 export const tryLink = (kind, name, look) =>
   h("a", { class: `button ${look}`, href: playgroundHash(kind, name) }, t("Try it"));
 
-/** The overview's table. @param {DeploymentRow[]} rows */
-export const briefTable = (rows) =>
+/** It takes the place of `tryLink`. @param {State} state @param {string} name @param {() => unknown} [started] */
+export const startButton = (state, name, started) =>
+  deployOffer(state, t("Start"), () => start(state, name, started), t("Allow changes and start"));
+
+/** @param {State} state @param {DeploymentRow} row @param {() => unknown} [started] */
+const tryOrStart = (state, row, started) =>
+  isStoppedRow(row) ? startButton(state, row.name, started) : tryLink(kindOf(row.architecture), row.name, "");
+
+/** The overview's table. @param {State} state @param {DeploymentRow[]} rows */
+export const briefTable = (state, rows) =>
   table(t("Models"), { rows }, [
     [t("Name"), (row) => nameLink(row.name), "wrap"],
     [t("Task"), (row) => KINDS[kindOf(row.architecture)].title],
@@ -102,10 +114,7 @@ export const briefTable = (rows) =>
     [t("First token, p95"), (row) => latency(row.p95_ms), "number"],
     [
       t("Actions"),
-      ({ name, architecture }) => [
-        button(t("View code"), () => showExamples(kindOf(architecture), name)),
-        tryLink(kindOf(architecture), name, ""),
-      ],
+      (row) => [button(t("View code"), () => showExamples(kindOf(row.architecture), row.name)), tryOrStart(state, row)],
       "actions few",
     ],
   ]);
@@ -142,9 +151,9 @@ export function deploymentTable(state, data) {
       [t("First token, p95"), (row) => latency(row.p95_ms), "number"],
       [
         t("Actions"),
-        ({ name, architecture }) => [
-          tryLink(kindOf(architecture), name, ""),
-          state.may("system") && changeButtons(state, name, data.reload),
+        (row) => [
+          tryOrStart(state, row, data.reload),
+          state.may("system") && changeButtons(state, row.name, isStoppedRow(row), data.reload),
         ],
         "actions few",
       ],
@@ -153,18 +162,21 @@ export function deploymentTable(state, data) {
   );
 }
 
-/** @param {State} state @param {string} name @param {() => unknown} changed */
-export function changeButtons(state, name, changed) {
-  async function current() {
-    /** @type {Deployment[]} */
-    const all = await list("deployments");
-    const found = all.find((one) => one.name === name);
-    if (!found) throw new Error(t("{0} was removed meanwhile.", name));
-    return found;
-  }
+/** @param {State} state @param {string} name @param {boolean} isStopped @param {() => unknown} changed */
+export function changeButtons(state, name, isStopped, changed) {
+  /** @param {string} label @param {(deployment: Deployment, dependents: HTMLElement) => unknown} open */
+  const dialogButton = (label, open) =>
+    action(state, label, async () => {
+      /** @type {Deployment[]} */
+      const all = await list("deployments");
+      const found = all.find((one) => one.name === name);
+      if (!found) throw new Error(t("{0} was removed meanwhile.", name));
+      await open(found, await dependentsOfDeployment(found));
+    });
   return [
-    action(state, t("Scale"), async () => scale(state, await current(), changed)),
-    action(state, t("Edit"), async () => deploy(state, await list("models"), await current(), changed)),
+    dialogButton(t("Scale"), (found, dependents) => scale(state, found, dependents, changed)),
+    dialogButton(t("Edit"), async (found, dependents) => deploy(state, await list("models"), found, changed, dependents)),
+    !isStopped && dialogButton(t("Stop"), (_, dependents) => stop(state, name, dependents, changed)),
   ];
 }
 

@@ -116,13 +116,14 @@ export function confirm({ title, effect, verb, fields, wide, danger }, act) {
     }
     go.removeAttribute("aria-busy");
   }
+  const hasControls = [fields].flat(Infinity).some((one) => one?.querySelector?.("input, select, textarea"));
   const dialog = modal(title, form({ class: wide && "wide" }, submit,
     h("h2", null, title),
     effect && h("p", null, effect),
     fields,
     h("p", { class: "muted" }, t("The audit trail records this with your key or account.")),
     error,
-    h("div", { class: "row end" }, button(t("Cancel"), () => dialog.close(), { autofocus: !fields }), go)));
+    h("div", { class: "row end" }, button(t("Cancel"), () => dialog.close(), { autofocus: !hasControls }), go)));
 }
 
 /** Opens a dialog, which leaves nothing in the page when it closes. @returns {HTMLDialogElement} */

@@ -18,6 +18,8 @@ export function text(label, value, { hint, offers, ...attributes } = {}) {
       offers.map((one) => h("option", { value: one })),
     );
   const input = h("input", { value, list: list?.id, autocomplete: "off", spellcheck: "false", ...attributes });
+  // To the browser, spaces alone would fill a required field.
+  input.addEventListener("change", () => input.required && !input.value.trim() && (input.value = ""));
   return { input, ...setting(labelled(label, input, hint, list), () => input.value.trim()) };
 }
 

@@ -1,9 +1,10 @@
 // @ts-check
 // Follows a download, deploys its model, and waits for the first replica.
 //
-// The controller only downloads. This tab orders the deployment, also after its dialog has been closed.
+// The controller only downloads. This tab orders the deployment, also after its dialog has been closed, or
+// the page has been loaded again.
 
-import { Refusal, SLOW_MS, change, get, list } from "./api.js";
+import { Refusal, SLOW_MS, change, get, list, ordered } from "./api.js";
 import { latest } from "./conflicts.js";
 import { condition, listPauseMs } from "./deployments.js";
 import { button, h, patch, told } from "./dom.js";
@@ -17,6 +18,14 @@ import { badge, cause } from "./views.js";
 const POLL_MS = 1_000;
 const STAGES = [t("Download the files"), t("Verify them"), t("Start the model")];
 const [DOWNLOADING, VERIFYING, STARTING, DONE] = [0, 1, 2, 3];
+
+/** Goes on with the launch that a reload has interrupted, if there is one. @param {State} state */
+export function resumeLaunch(state) {
+  if (!sessionStorage.launch) return;
+  const { download, order } = JSON.parse(sessionStorage.launch);
+  // A dialog that is never opened makes it report in a notice.
+  new Launch(state, h("dialog"), download, order, () => {});
+}
 
 export class Launch {
   element = h("div", { class: "stack" });
@@ -50,10 +59,11 @@ export class Launch {
   async #run() {
     const { name } = this.download;
     try {
-      await this.#awaitFiles();
       if (this.order) {
-        await this.#deploy();
+        await this.#deployOnceDownloaded();
         await this.#awaitReplica();
+      } else {
+        await this.#awaitFiles();
       }
       this.#stage = DONE;
       const link = h("a", { href: deploymentHash(name) }, t("{0} is deployed.", name));
@@ -65,6 +75,17 @@ export class Launch {
     this.#draw();
     // The buttons that had the focus are gone.
     this.element.querySelector("a")?.focus();
+  }
+
+  async #deployOnceDownloaded() {
+    const stored = JSON.stringify({ download: this.download, order: this.order });
+    sessionStorage.launch = stored;
+    try {
+      await this.#awaitFiles();
+      await this.#deploy();
+    } finally {
+      if (sessionStorage.launch === stored) sessionStorage.removeItem("launch");
+    }
   }
 
   async #awaitFiles() {
@@ -93,7 +114,7 @@ export class Launch {
       throw new Error(t("{0} exists already. Choose another name, or edit it.", name));
     }
     /** @type {Deployment} */
-    const deployment = await change("POST", "deployments", { ...this.order, model: name }, SLOW_MS);
+    const deployment = await ordered.change("POST", "deployments", { ...this.order, model: name }, SLOW_MS);
     this.#deployment = deployment;
     this.#remarks = [...(deployment.warnings ?? []), ...deployment.notes];
     /** @type {Model | undefined} */
@@ -122,7 +143,7 @@ export class Launch {
     const outcome = this.order ? t("{0} is ready.", name) : t("{0} is in the library.", name);
     const hint = this.order
       ? t(
-          "You can close this dialog. If you close or reload the tab, the download goes on, but you must then deploy the model under Models.",
+          "You can close this dialog. If you close the tab, the download goes on, but you must then deploy the model under Models.",
         )
       : t("The download goes on if you close this page.");
     patch(

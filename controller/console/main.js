@@ -6,11 +6,13 @@ import { Refusal, addControllers, call, checkedKey, endpoint, get, session } fro
 import { button, field, form, h, help, patch, told } from "./dom.js";
 import { caOffer, useCa } from "./examples.js";
 import { icon } from "./icons.js";
+import { resumeLaunch } from "./launch.js";
 import { useManual } from "./manual.js";
 import { reworded } from "./messages.js";
 import * as oidc from "./oidc.js";
 import { menu } from "./pages.js";
 import { LONGEST_MS } from "./plot.js";
+import { may } from "./project-key.js";
 import { language, t, time } from "./text.js";
 
 const REFRESH_MS = 2_000;
@@ -69,9 +71,12 @@ async function open(settings) {
   const caller = await identify().catch(reword);
   const [rules, site] = caller.key ? [] : await Promise.all([get("alerts/rules"), get("overview")]).catch(reword);
   const state = {
-    site, rules, caller: caller.name, roles: caller.roles, allowsChanges: false, find: "", rows: ROWS, error: null,
+    site, rules, caller: caller.name, roles: caller.roles, find: "", rows: ROWS, error: null,
+    get allowsChanges() {
+      return session.allowsChanges;
+    },
     may: (role) => state.allowsChanges && caller.roles.includes(role),
-    toggleChanges, notify, redraw, refresh, expire, visit, reopen: navigate,
+    toggleChanges, notify, redraw, refresh, visit, reopen: navigate,
   };
   const groups = menu(caller);
   const [header, banners, fixed, live] = [h("header"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
@@ -140,7 +145,7 @@ async function open(settings) {
   }
 
   function toggleChanges() {
-    state.allowsChanges = !state.allowsChanges;
+    session.allowsChanges = !session.allowsChanges;
     redraw();
   }
 
@@ -175,7 +180,6 @@ async function open(settings) {
       [state.site, state.error] = [fresh, null];
     } catch (error) {
       if (mine !== round) return;
-      if (error.status === 401) return expire();
       state.error = error.message;
     }
     redraw();
@@ -186,7 +190,9 @@ async function open(settings) {
   const main = h("main", null, banners, heading, notice, fixed, live);
   document.body.replaceChildren(header, h("div", { class: "frame" }, nav, main));
   window.onhashchange = navigate;
+  session.onExpired = expire;
   navigate();
+  resumeLaunch(state);
   schedule(REFRESH_MS);
 }
 
@@ -225,7 +231,7 @@ function reword(error) {
   throw error;
 }
 
-function head(state, { name, roles, key }, guide, menuButton) {
+function head(state, { name, key }, guide, menuButton) {
   function signOut() {
     session.end();
     location.reload();
@@ -238,7 +244,7 @@ function head(state, { name, roles, key }, guide, menuButton) {
     logo(),
     h("span", { id: "source", class: "muted" }, source),
     h("div", { class: "row tools" },
-      (roles.includes("system") || roles.includes("security")) &&
+      (!key || may(key, "files")) &&
         button(t("Allow changes"), state.toggleChanges, { "aria-pressed": String(state.allowsChanges) }),
       help(t("Manual"), ...guide.split("#")),
       preferences(),

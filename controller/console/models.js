@@ -2,12 +2,13 @@
 // The Models page: the deployments, the library of model files, and all workers.
 
 import { change, get, list } from "./api.js";
+import { dependentsOfModel } from "./dependents.js";
 import { deploy, fitOf } from "./deploy.js";
 import { deploymentPage } from "./deployment.js";
 import { deploymentTable, watchDeployments } from "./deployments.js";
 import { button, confirm, h } from "./dom.js";
 import { KINDS, deploymentHash, deploymentName, kindOf } from "./kinds.js";
-import { Loaded, failure, inform, listing, lock, muted, tabs } from "./parts.js";
+import { Loaded, action, failure, inform, listing, lock, muted, tabs } from "./parts.js";
 import { downloadTable, importModel } from "./pull.js";
 import { serve } from "./serve.js";
 import { number, size, t } from "./text.js";
@@ -57,10 +58,11 @@ export function models(state, name, query) {
 /** @param {State} state @param {Model[]} rows */
 function library(state, rows) {
   /** @param {Model} model */
-  function remove({ name, revision }) {
+  async function remove({ name, revision }) {
     const question = {
       title: t("Remove {0}?", name),
       effect: t("Every server deletes its files."),
+      fields: await dependentsOfModel(revision),
       verb: t("Remove"),
       danger: true,
     };
@@ -71,7 +73,7 @@ function library(state, rows) {
     button(t("Does it fit?"), () => inform(model.name, fitOf(() => model).element)),
     state.may("system") && [
       button(t("Deploy"), () => deploy(state, rows, { revision: model.revision })),
-      model.deployments.length === 0 && button(t("Remove"), () => remove(model)),
+      model.deployments.length === 0 && action(state, t("Remove"), () => remove(model)),
     ],
   ];
   /** @param {Model} model */

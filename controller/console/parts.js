@@ -149,13 +149,13 @@ export const toolbar = (state, role, ...buttons) =>
 /**
  * Says why nothing can be changed, and offers to allow it if the user has the role.
  * @param {State} state
- * @param {Role} role
+ * @param {Role | null} role None for a change that a project's key makes.
  * @param {() => void} [allowed] Redraws what is not part of the page.
  */
 export function lock(state, role, allowed) {
   /** @param {string} text */
   const reason = (text) => h("div", { class: "muted locked" }, icon("lock"), text);
-  if (!state.roles.includes(role)) return reason(t("Changes here need the {0} role.", t(role)));
+  if (role && !state.roles.includes(role)) return reason(t("Changes here need the {0} role.", t(role)));
   function allow() {
     state.toggleChanges();
     allowed?.();

@@ -4,11 +4,19 @@
 import { chat } from "./chat.js";
 import { ALL_KINDS, KINDS, playgroundHash } from "./kinds.js";
 import { tabs } from "./parts.js";
-import { may, withKey } from "./project-key.js";
+import { DOCUMENTS_KEY, may, withKey } from "./project-key.js";
+import { t } from "./text.js";
 import { trial } from "./trials.js";
 
 /** A key needs one of these. */
 export const PLAYGROUND_OPERATIONS = [...new Set(ALL_KINDS.map((kind) => KINDS[kind].operation))];
+
+/** @type {import("./project-key.js").KeyOffer} */
+const TRIAL_KEY = {
+  operations: [...PLAYGROUND_OPERATIONS, "models"],
+  note: "Playground of ",
+  about: t("It only calls models, and expires in 24 hours. The audit trail records its creation."),
+};
 
 /**
  * @param {State} state
@@ -31,6 +39,6 @@ export function playground(state, store, query) {
     };
   }
   // A key for trying reaches no documents, so it could not ask a knowledge base.
-  const grants = store ? undefined : [...PLAYGROUND_OPERATIONS, "models"];
+  const grants = store ? DOCUMENTS_KEY : TRIAL_KEY;
   return withKey(state, wanted ? [KINDS[wanted].operation] : PLAYGROUND_OPERATIONS, build, grants);
 }

@@ -3,13 +3,38 @@
 
 import { Refusal, call, change, checkedKey, get, list, session } from "./api.js";
 import { button, field, form, h } from "./dom.js";
+import { text } from "./forms.js";
+import { kindOf } from "./kinds.js";
 import { Loaded, failure, lock, muted, panel } from "./parts.js";
-import { t } from "./text.js";
+import { enumerate, t } from "./text.js";
 
 /** Nobody sees the secret of a key for trying, so it expires by itself. */
 const TRIAL_KEY_MS = 86_400_000;
 /** Keeps the key's note within its limit, in any script. */
 const MAX_NOTED_NAME_LENGTH = 40;
+
+/** @typedef {{operations: string[], note: string, about: string}} KeyOffer A key that a page offers to create. */
+
+/** The English beginnings of the notes of such keys, with their translations. */
+const NOTES = {
+  "Playground of ": (/** @type {string} */ name) => t("Playground of {0}", name),
+  "Knowledge bases of ": (/** @type {string} */ name) => t("Knowledge bases of {0}", name),
+};
+
+/** @type {KeyOffer} */
+export const DOCUMENTS_KEY = {
+  operations: ["files", "search", "chat", "models"],
+  note: "Knowledge bases of ",
+  about: t(
+    "It reads and changes all of the project's documents, and expires in 24 hours. The audit trail records its creation.",
+  ),
+};
+
+/** A key's note, in the reader's language if the console has written it. @param {string} note */
+export function translatedNote(note) {
+  const [prefix, translate] = Object.entries(NOTES).find(([one]) => note.startsWith(one)) ?? [];
+  return prefix && translate ? translate(note.slice(prefix.length)) : note;
+}
 
 /** @param {string[]} operations @returns {string[]} These, and what they include. */
 export const withImplied = (operations) => (operations.includes("files") ? [...operations, "documents"] : operations);
@@ -34,6 +59,21 @@ export const servedModels = async (key) => (may(key, "models") ? (await call("GE
  */
 export const namesOfKind = (served, kind) => served.filter((one) => one.task === kind).map((one) => one.id);
 
+/**
+ * The box for a model's name, for a key that may not list models. It offers the names that are known in other ways.
+ * @param {State} state @param {OwnKey} key @param {Kind} kind @param {string} [wanted]
+ */
+export function modelNameField(state, key, kind, wanted) {
+  const visible = state.roles.length > 0 ? state.site.deployments.rows : [];
+  const deployed = visible.filter((row) => kindOf(row.architecture) === kind).map((row) => row.name);
+  const offers = key.policy.models ?? key.project.policy.models ?? deployed;
+  const hint = t(
+    "This key may not list models. Enter the name that your administrator gave you, or ask for the operation “{0}”.",
+    enumerate(["models"]),
+  );
+  return text(t("Deployment"), wanted ?? offers[0], { required: true, offers, placeholder: t("Name of the model"), hint });
+}
+
 /** The way on from a page that has no model, for those who can deploy one. @param {State} state */
 export const deployLink = (state) =>
   state.roles.includes("system") && h("a", { class: "button", href: "#models" }, t("Deploy a model"));
@@ -43,7 +83,7 @@ export const deployLink = (state) =>
  * @param {State} state
  * @param {string[]} operations
  * @param {(key: OwnKey) => Page} build
- * @param {string[]} [grants] The page offers to create a key with these operations.
+ * @param {KeyOffer} [grants]
  * @returns {Page}
  */
 export function withKey(state, operations, build, grants) {
@@ -62,7 +102,6 @@ export function withKey(state, operations, build, grants) {
       return isSignIn ? "" : t("Key {0} lacks the operation “{1}”.", key.id, t(operations[0]));
     } catch (error) {
       if (!(error instanceof Refusal)) throw error;
-      if (error.status === 401 && !isAdministrator) state.expire();
       return error.message;
     }
   }
@@ -94,7 +133,7 @@ export function withKey(state, operations, build, grants) {
   return { fixed: element, live: () => page.live?.(), poll: () => page.poll?.() };
 }
 
-/** @param {State} state @param {string} problem @param {string[]} [grants] @returns {Page} */
+/** @param {State} state @param {string} problem @param {KeyOffer} [grants] @returns {Page} */
 function keyPage(state, problem, grants) {
   /** @type {unknown} */
   let error = problem;
@@ -127,6 +166,7 @@ function keyPage(state, problem, grants) {
         h("button", { class: !offer && "primary" }, t("Use this key")),
       ),
       failure(error),
+      h("div", null, h("a", { href: "#keys" }, t("Open API keys"))),
     );
   return { live };
 }
@@ -134,10 +174,10 @@ function keyPage(state, problem, grants) {
 /**
  * Creates a key as the page of keys does, so it takes the same roles and leaves the same record.
  * @param {State} state
- * @param {string[]} operations
+ * @param {KeyOffer} offer
  * @param {(obtain: () => Promise<string>) => Promise<void>} use
  */
-function keyOffer(state, operations, use) {
+function keyOffer(state, { operations, note: prefix, about }, use) {
   /** @type {Loaded<[Project[], {enabled: boolean}]>} */
   const data = new Loaded(() => Promise.all([list("projects"), get("separation")]), state.redraw);
   let isBusy = false;
@@ -145,7 +185,7 @@ function keyOffer(state, operations, use) {
   async function create({ project }) {
     if (isBusy || !state.may("security")) return;
     isBusy = true;
-    const note = `Playground of ${[...state.caller].slice(0, MAX_NOTED_NAME_LENGTH).join("")}`;
+    const note = prefix + [...state.caller].slice(0, MAX_NOTED_NAME_LENGTH).join("");
     const policy = { operations, expires_ms: state.site.now_ms + TRIAL_KEY_MS };
     await use(async () => (await change("POST", "keys", { project, note, policy })).key);
     isBusy = false;
@@ -165,7 +205,7 @@ function keyOffer(state, operations, use) {
           field(t("Project"), h("select", { name: "project" }, options)),
           h("button", { class: "primary", disabled: !state.may("security") }, t("Create a key and continue")),
         ),
-        muted(t("It only calls models, and expires in 24 hours. The audit trail records its creation.")),
+        muted(about),
         !state.may("security") && h("div", { class: "row" }, lock(state, "security")),
       );
     });

@@ -3,6 +3,7 @@
 
 import { SLOW_MS, change, get } from "./api.js";
 import { latest, refuseConflict } from "./conflicts.js";
+import { dependentsOfAlias } from "./dependents.js";
 import { button, confirm, h } from "./dom.js";
 import { amount, changed, grid } from "./forms.js";
 import { Loaded, action, listing, matching, muted, toolbar } from "./parts.js";
@@ -82,7 +83,7 @@ function targets(state, route) {
     const buttons = [
       route.targets.length > 1 && button(t("Change weights"), () => changeWeights(state, route), small),
       action(state, t("Edit"), () => editRoute(state, route), small),
-      button(t("Remove"), () => remove(state, route), small),
+      action(state, t("Remove"), () => remove(state, route), small),
     ];
     element.firstElementChild?.append(h("div", { class: "row" }, buttons));
   }
@@ -90,10 +91,11 @@ function targets(state, route) {
 }
 
 /** @param {State} state @param {Route} route */
-function remove(state, { name }) {
+async function remove(state, { name }) {
   const question = {
     title: t("Remove {0}?", name),
     effect: t("Requests for this name will fail. Its models keep running."),
+    fields: await dependentsOfAlias(name),
     verb: t("Remove"),
     danger: true,
   };

@@ -3,6 +3,7 @@
 
 import { change } from "./api.js";
 import { latest, refuseConflict } from "./conflicts.js";
+import { shownWhile } from "./dependents.js";
 import { report } from "./deploy.js";
 import { confirm, h } from "./dom.js";
 import { amount, changed, converted, grid, more } from "./forms.js";
@@ -10,8 +11,34 @@ import { muted, remark } from "./parts.js";
 import { date, number, t } from "./text.js";
 import { table } from "./views.js";
 
-/** @param {State} state @param {Deployment} deployment @param {() => unknown} ended */
-export function scale(state, { name, wanted, options }, ended) {
+/** @param {State} state @param {string} name @param {HTMLElement} dependents @param {() => unknown} ended */
+export function stop(state, name, dependents, ended) {
+  const question = {
+    title: t("Stop {0}?", name),
+    effect: t("Requests for it will fail until you start it again. It keeps its settings, and frees its memory."),
+    fields: dependents,
+    verb: t("Stop"),
+    danger: true,
+  };
+  confirm(question, () => setReplicas(state, name, 0, ended));
+}
+
+/** @param {State} state @param {string} name @param {() => unknown} [ended] */
+export function start(state, name, ended) {
+  const replicas = amount(t("Replicas"), 1, { required: true, min: 1 });
+  confirm({ title: t("Start {0}?", name), fields: replicas.element, verb: t("Start") }, () =>
+    setReplicas(state, name, replicas.read(), ended),
+  );
+}
+
+/** @param {State} state @param {string} name @param {number | null} replicas @param {() => unknown} [ended] */
+async function setReplicas(state, name, replicas, ended) {
+  await report(state, await change("PUT", `deployments/${encodeURIComponent(name)}/replicas`, { replicas }));
+  await ended?.();
+}
+
+/** @param {State} state @param {Deployment} deployment @param {HTMLElement} dependents @param {() => unknown} ended */
+export function scale(state, { name, wanted, options }, dependents, ended) {
   const replicas = amount(t("Replicas"), wanted, {
     required: true,
     hint: t("0 stops serving, but keeps the settings"),
@@ -27,7 +54,8 @@ export function scale(state, { name, wanted, options }, ended) {
     scale_down_after_s: converted(amount(t("Drain when unneeded for (s)"), options.scale_down_after_s, usual), Number),
   };
   const path = `deployments/${encodeURIComponent(name)}`;
-  const fields = [grid({ replicas, max_replicas }), more(times)];
+  const warning = shownWhile(dependents, [replicas.element], () => replicas.isChanged() && replicas.read() === 0);
+  const fields = [grid({ replicas, max_replicas }), warning, more(times)];
   confirm({ title: t("Scale {0}", name), verb: t("Scale"), fields }, async () => {
     const current = await latest("deployments", "name", name);
     const bounds = changed({ max_replicas, ...times });

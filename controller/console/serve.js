@@ -1,7 +1,7 @@
 // @ts-check
 // One dialog from a model's name to a served model: choose it, see whether it fits, and follow its progress.
 
-import { change, list } from "./api.js";
+import { change, consult, list } from "./api.js";
 import { HOST_SHARE, catalogue, namesake, whereIs } from "./catalogue.js";
 import { latest } from "./conflicts.js";
 import { deploy, deployOffer, fitTable } from "./deploy.js";
@@ -116,7 +116,7 @@ function chooser(state, close, chosen) {
     patch(alternative, present());
     status.scrollIntoView({ block: "nearest" });
     try {
-      const sizing = await change("POST", "download/plan", source, HUB_MS);
+      const sizing = await consult("download/plan", source, HUB_MS);
       if (mine === round) chosen(source, sizing, present());
     } catch (refusal) {
       if (mine !== round) return;

@@ -6,7 +6,7 @@ import { button, form, h } from "./dom.js";
 import { showExamples } from "./examples.js";
 import { choice, filePicker, lines, text } from "./forms.js";
 import { copyButton, muted, panel } from "./parts.js";
-import { deployLink, may, namesOfKind, servedModels } from "./project-key.js";
+import { deployLink, may, modelNameField, namesOfKind, servedModels } from "./project-key.js";
 import { latency, number, size, t } from "./text.js";
 import { empty, meter, table } from "./views.js";
 
@@ -41,7 +41,7 @@ export function trial(state, key, kind, wanted) {
       // A key may be allowed to use what it may not list.
       const model = may(key, "models")
         ? choice(t("Deployment"), names, wanted)
-        : text(t("Deployment"), wanted ?? key.policy.models?.[0], { required: true });
+        : modelNameField(state, key, kind, wanted);
       const { inputs, verb, purpose, run } = TRIALS[kind]();
       const result = h("div", { role: "status" }, h("section", { class: "card" }, empty(purpose)));
       async function timed() {

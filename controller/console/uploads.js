@@ -1,8 +1,8 @@
 // @ts-check
 // Adds dropped or chosen files to a knowledge base, one after the other.
 
-import { Refusal, call, endpoint, session, withinRate } from "./api.js";
-import { confirm, h } from "./dom.js";
+import { Refusal, endpoint, ordered, refusal, requireChanges, session, withinRate } from "./api.js";
+import { confirm, h, told } from "./dom.js";
 import { filePicker, flag, text } from "./forms.js";
 import { failure, listing, muted } from "./parts.js";
 import { size, t } from "./text.js";
@@ -16,6 +16,11 @@ import { meter } from "./views.js";
  */
 const unfinished = new Map();
 let queue = Promise.resolve();
+
+// The files would be lost with the page, so the browser asks first.
+addEventListener("beforeunload", (event) => {
+  if ([...unfinished.values()].some((all) => [...all].some((upload) => !upload.error))) event.preventDefault();
+});
 
 /**
  * @param {State} state
@@ -33,19 +38,20 @@ export function uploads(state, store, known, ended) {
     let file_id;
     try {
       file_id = await withinRate(() => transmit(upload, secret, state.redraw));
-      await call("POST", `${store}/files`, { file_id, ...upload.fields }, secret);
+      await ordered.call("POST", `${store}/files`, { file_id, ...upload.fields }, secret);
       all.delete(upload);
     } catch (error) {
       upload.error = error;
       // No page would show a refused file, but it would count as storage.
       if (file_id && error instanceof Refusal)
-        await call("DELETE", `/v1/files/${file_id}`, undefined, secret).catch(() => {});
+        await ordered.call("DELETE", `/v1/files/${file_id}`, undefined, secret).catch(() => {});
     }
     if (!isBusy()) ended();
   }
 
   /** @param {File} file @param {Fields} fields Those of the request that adds it. */
   function send(file, fields) {
+    requireChanges();
     const upload = { file, sent: 0, fields };
     all.add(upload);
     queue = queue.then(() => add(upload));
@@ -56,6 +62,11 @@ export function uploads(state, store, known, ended) {
 
   /** @param {File[]} files */
   function take(files) {
+    try {
+      requireChanges();
+    } catch (error) {
+      return state.notify(told(error), true);
+    }
     if (!label.input.reportValidity()) return;
     all.forEach((upload) => upload.error && all.delete(upload));
     const [key, ...value] = label.read().split("=");
@@ -74,7 +85,11 @@ export function uploads(state, store, known, ended) {
 
     const choices = asked.map((file) => {
       const [old, ...others] = namesakes(file);
-      return { file, old, box: others.length === 0 && flag(t("Replace {0}", file.name), true) };
+      const attributes = Object.entries(old.attributes).map((pair) => pair.join("="));
+      // A replacement takes the old document's attributes, which may name another patient.
+      const isLikelyMeant = Boolean(key) || attributes.length === 0;
+      const name = attributes.length > 0 ? `${file.name} (${attributes.join(", ")})` : file.name;
+      return { file, old, box: others.length === 0 && flag(t("Replace {0}", name), isLikelyMeant) };
     });
     const question = {
       title: t("Replace or keep both?"),
@@ -137,7 +152,7 @@ function transmit(upload, secret, redraw) {
     request.onloadend = () => {
       const { id, error } = request.response ?? {};
       if (id) resolve(id);
-      else if (error) reject(new Refusal(request.status, error, request.getResponseHeader("Retry-After")));
+      else if (error) reject(refusal(secret, request.status, error, request.getResponseHeader("Retry-After")));
       else
         reject(
           new Error(

@@ -1,7 +1,7 @@
 // @ts-check
 // The word lists of projects, with a box that tries a list before it is saved.
 
-import { SLOW_MS, change, get, list } from "./api.js";
+import { SLOW_MS, change, consult, get, list } from "./api.js";
 import { latest, refuseConflict } from "./conflicts.js";
 import { button, confirm, form, h } from "./dom.js";
 import { choice, lines, several } from "./forms.js";
@@ -52,7 +52,7 @@ function editor(state, project) {
   const sample = lines(t("Text to try"), "", { rows: 4, hint: t("Uses the list as you see it here, saved or not") });
   const result = h("div", { role: "status" });
   function test() {
-    const load = () => change("POST", "filter-test", { list: terms.read(), text: sample.read() });
+    const load = () => consult("filter-test", { list: terms.read(), text: sample.read() });
     result.replaceChildren(panel(load, outcome).element);
   }
   const fixed = h(

@@ -100,6 +100,9 @@ pub struct DeploymentRow {
     #[serde(default)]
     pub serving_outdated: u32,
     pub wanted: u32,
+    /// Whether it wants none only because it is idle.
+    #[serde(default)]
+    pub asleep: bool,
     pub queued: u64,
     /// Time to the first token in the last minute.
     pub p95_ms: Option<u64>,

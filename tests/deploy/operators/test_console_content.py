@@ -88,8 +88,7 @@ class Content(Single):
                 expect(button).to_be_focused()
 
     def test_documents_and_answers_stay_text(self):
-        user = self.user(self.ready)
-        user.visit("documents")
+        user = self.changer("documents")
         user.press("New knowledge base")
         user.submit("Create", {"Name": MARKUP})
         expect(user.front.get_by_role("heading", name=MARKUP)).to_be_visible()
@@ -129,8 +128,7 @@ class Content(Single):
         self.assertNotIn("example.org", str(self.urls))
 
     def test_a_long_document_is_shown_in_pages_and_removed(self):
-        user = self.user(self.ready)
-        user.visit("documents")
+        user = self.changer("documents")
         user.press("New knowledge base")
         user.submit("Create", {"Name": "rules"})
         user.page.locator(".drop").evaluate(DROP, {"rules.md": "".join(f"# H{n}\nrule {n}\n" for n in range(130))})
@@ -146,8 +144,7 @@ class Content(Single):
             expect(user.button("New knowledge base")).to_be_visible()
 
     def test_a_corrected_document_replaces_the_old_one_and_no_file_is_stranded(self):
-        user = self.user(self.ready)
-        user.visit("documents")
+        user = self.changer("documents")
         user.press("New knowledge base")
         user.submit("Create", {"Name": "doses"})
         user.fill({"Attribute of these files": "patient=4711"})
@@ -169,7 +166,7 @@ class Content(Single):
         user.press("Remove", user.row("doses"))
         user.submit("Remove")
         user.press("Unused files")
-        expect(user.front.get_by_text("dosage.md")).to_have_count(2)
+        expect(user.front.get_by_text("dosage.md")).to_have_count(1)
         user.submit("Erase")
         user.press("Unused files")
         expect(user.front).to_contain_text("Nothing to show.")

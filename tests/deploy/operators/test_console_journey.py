@@ -127,7 +127,7 @@ class Models(WithHub):
         pull()
         expect(user.row(hubs.MODEL)).to_contain_text(re.compile(r"fetching1\d\d KiB /"))
         self.assertEqual(self.admin("POST", "download", {"model": hubs.MODEL}).status_code, 409)
-        user.press("Stop")
+        user.press("Stop", user.row(hubs.MODEL))
         user.submit("Stop")
         expect(user.row(hubs.MODEL)).to_contain_text("cancelled")
         self.hub.cut, self.hub.stalls = None, False

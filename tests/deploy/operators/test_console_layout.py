@@ -17,7 +17,7 @@ SUBPAGES += ["models/nowhere", "models/absent", "chat?kind=speech", "words/defau
 # The buttons that open a dialog, by page. Questions that differ only in their words are there once.
 DIALOGS = {
     "overview": ["View code"],
-    "models": ["Deploy a model", "Import", "Scale", "Edit"],
+    "models": ["Deploy a model", "Import", "Scale", "Edit", "Stop"],
     "models/nowhere": ["Remove"],
     "models?tab=library": ["Does it fit?", "Deploy"],
     "models?tab=workers": ["Log"],

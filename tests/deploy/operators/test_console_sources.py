@@ -63,8 +63,7 @@ class Sources(Single):
         reader = self.chatter(",search")
         reader.fill({"Knowledge base": "rules"})
         for locale in LOCALES:
-            editor = self.user(self.ready, locale=locale)
-            editor.visit("documents")
+            editor = self.changer("documents", locale=locale)
             editor.follow("rules")
             for verb, state, count in (("Withdraw from searches", "withdrawn", 0), ("Reinstate", "ready", 1)):
                 editor.press(verb)

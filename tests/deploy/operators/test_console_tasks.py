@@ -74,9 +74,10 @@ class Interrupted(WithHub):
         user = self.changer("models")
         self.hub.cut, self.hub.stalls = 150_000, True
         begin()
-        expect(user.front).to_contain_text("If you close or reload the tab")
+        expect(user.front).to_contain_text("If you close the tab")
         user.page.reload()
         self.admin("DELETE", "download").raise_for_status()
+        expect(user.page.locator("#notice")).to_contain_text("The download was stopped")
         expect(user.row("cancelled")).to_contain_text("To resume, press “Deploy a model”")
 
         self.hub.cut, self.hub.stalls = None, False

@@ -138,6 +138,7 @@ pub(super) fn deployments(
             ready,
             serving_outdated: outdated.min(wanted.saturating_sub(ready)),
             wanted,
+            asleep: config.asleep.contains(&deployment.id) && deployment.replicas > 0,
             queued: queued(name),
             p95_ms: p95.map(|seconds| (seconds * 1000.0).round() as u64),
             detail: if ready < wanted {
