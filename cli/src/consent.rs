@@ -46,6 +46,11 @@ impl ConsentArgs {
         self.yes
     }
 
+    /// Whether consent is given, or a person can be asked for it.
+    pub fn is_possible(self, as_json: bool) -> bool {
+        self.yes || can_ask(as_json)
+    }
+
     /// Fails unless the user agrees to `loss`. Its dependents are named even with `--yes`.
     pub async fn require(self, loss: Loss, as_json: bool) -> anyhow::Result<()> {
         if self.yes && loss.dependents.is_empty() {

@@ -1,6 +1,7 @@
 //! `izar projects restore`: brings back a project's deleted items from a backup.
 //!
 //! The controller has the keys, so this program only sends it the backup: once for the listing, and again to restore.
+//! A script without `--yes` asks only for the listing.
 
 use std::io;
 
@@ -37,9 +38,6 @@ pub struct ProjectRestoreArgs {
     /// Leave out this item and what needs it; may be repeated
     #[arg(long, value_name = "ITEM")]
     except: Vec<String>,
-    /// Only list what would be restored
-    #[arg(long)]
-    dry_run: bool,
     #[command(flatten)]
     consent: ConsentArgs,
 }
@@ -67,18 +65,22 @@ pub async fn run(args: ProjectRestoreArgs, globals: &GlobalArgs) -> anyhow::Resu
 
     let listing = send_backup(&admin, &path, &args).await?;
     let count = listing.with_outcome(ItemRestoreOutcome::Restorable).count();
+    let only_lists = !args.consent.is_possible(globals.json);
     let checked = check_whole(&listing).and_then(|()| {
-        if args.dry_run {
+        if only_lists {
             return Ok(());
         }
         check_selection(&listing, &args.only)
     });
-    let restores = !args.dry_run && count > 0 && checked.is_ok();
+    let restores = !only_lists && count > 0 && checked.is_ok();
     // A script gets one JSON value.
     if !(globals.json && args.consent.is_given() && restores) {
         show::print(globals.json, &listing, format_listing)?;
     }
     if !restores {
+        if only_lists && count > 0 {
+            eprintln!("nothing was restored; to restore these items, add --yes");
+        }
         return checked;
     }
 

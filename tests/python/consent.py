@@ -12,7 +12,7 @@ Line = Sequence[str | Path]
 
 
 def run(line: Line, answer: str = "y", piped: Sequence[str] = ()) -> tuple[int, str]:
-    """The exit code and the error output. `answer` is typed into a terminal, which has all streams that are not piped."""
+    """The exit code and the error output. `answer` is typed into a terminal, which has the other streams."""
     terminal, device = pty.openpty()
     os.write(terminal, f"{answer}\n".encode())
     stdin, stdout, stderr = (subprocess.PIPE if name in piped else device for name in ("stdin", "stdout", "stderr"))

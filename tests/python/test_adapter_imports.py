@@ -208,7 +208,7 @@ class Imports(WithWideModel):
 
     def test_an_adapter_outlives_its_base_and_another_model_of_that_name_gets_a_warning(self):
         def warns(model):
-            return "there are adapters" in str(self.izar(f"models deploy {model} --name passing").get("warnings"))
+            return "there are adapters" in str(self.izar(f"models deploy {model} --name passing --yes").get("warnings"))
 
         self.assertFalse(warns("llama"))
         self.serve("llama", "passing")

@@ -77,7 +77,8 @@ class Site(Cluster):
         unused = cls.enterClassContext(socket.socket())
         unused.bind(("127.0.0.1", 0))
         url = f'url = "http://127.0.0.1:{unused.getsockname()[1]}"'
-        settings = f'[guards.names]\n{url}\n[guards.tone]\n{url}\n[providers.far]\n{url}\nflavor = "vllm"\nmodels = ["m"]\n'
+        settings = "".join(f"[{table}]\n{url}\n" for table in ("guards.names", "guards.tone", "providers.far"))
+        settings += 'flavor = "vllm"\nmodels = ["m"]\n'
         cls.reconfigure(0, lambda text: f"{text}\n{settings}")
 
     def setUp(self):
@@ -156,16 +157,17 @@ class Losses(Site):
         return [(one["name"], one["revision"], one["aliases"]) for one in self.izar("models list")["deployments"]]
 
     def check_dependents(self, command, by_alias=False):
-        """A knowledge base needs a new deployment, or its alias, and `command` takes that away."""
+        """`command` takes away the deployment that a knowledge base needs, or an alias that has taken its name."""
         bases = []
 
         def prepare():
-            name = deployment = self.new_name("vectors")
+            name = self.new_name("vectors")
             self.izar(f"models deploy echo --name {name} --wait")
-            if by_alias:
-                name = self.new_name("alias")
-                self.izar(f"models alias {name} {deployment}")
             bases.append(self.base_with_document(name))
+            if by_alias:
+                self.izar("models deploy echo --name renamed --replicas 0")
+                self.izar(f"models undeploy {name} --yes")
+                self.izar(f"models alias {name} renamed")
             return command.format(name)
 
         said = self.check(prepare, self.deployments)
@@ -208,12 +210,17 @@ class Losses(Site):
                 self.api.files.delete(file)
             return f"projects restore {self.project} {backup}"
 
-        self.check(lambda: lose(self.upload()), self.files)
+        # Without consent, a script gets the listing.
+        line = self.line(lose(self.upload()))
+        self.assertIn("nothing was restored", consent.run(line, piped=["stdout"])[1])
+        self.assertEqual([consent.run([*line, "--json"])[0], consent.run(line, "n")[0], self.files()], [0, 1, []])
+        self.assertEqual((consent.run(line)[0], len(self.files())), (0, 1))
+
         namesakes = [self.upload("letter.txt") for _ in range(2)]
         restore = lose(*namesakes)
         self.check_ambiguous(f"{restore} --only letter.txt", namesakes, self.files)
         self.assertIn("left out", self.script(f"{restore} --only letter.txt --except files --yes", 1))
-        self.assertIn("2 of 2 can be restored", self.script(f"{restore} --dry-run"))
+        self.assertIn("2 of 2 can be restored", self.script(restore))
 
     def test_contexts_remove(self):
         for which in ("--all", "--user ann", "ctx_{}"):

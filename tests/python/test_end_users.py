@@ -221,7 +221,7 @@ class OneSite(Users, Cluster):
                     f"{self.endpoints[A]}/admin/v1/{path}", headers=headers, json={"user": "exported"}
                 )
                 self.assertEqual(answer.status_code, status, answer.text)
-        self.assertEqual(self.exported("exported"), [])
+        self.assert_nothing_is_stored("contexts export default --user exported")
 
     def test_an_erasure_reaches_the_disk_and_unanswered_requests_but_no_other_project(self):
         self.izar("projects set ward --audit-texts true")

@@ -61,7 +61,8 @@ class Names(Site):
         self.assertIn("it has files", self.fails("projects remove risk"))
         client.files.delete(file.id)
         for content in ("conversations", "keys"):
-            self.izar(self.fails("projects remove risk").split(f"it has {content}; run izar ")[1])
+            advice = self.fails("projects remove risk").split(f"it has {content}; run izar ")[1]
+            self.izar(advice.replace("--all", "--all --yes"))
         self.izar("projects remove risk")
         self.izar("tenants remove bank")
 

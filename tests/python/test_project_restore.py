@@ -134,7 +134,7 @@ class OneSite(Restoring):
         self.assertEqual(new_ids(self.restore(backup)), {})
         self.assertEqual(sorted(found(api, copy, "aspirin")), ["kept.txt", "new.txt"])
         self.izar(f"projects erase {self.project} --yes")
-        self.assertEqual((set(outcomes(self.restore(backup, "--dry-run")).values()), names(api)), ({"deleted_again"}, []))
+        self.assertEqual((set(outcomes(self.restore(backup, "")).values()), names(api)), ({"deleted_again"}, []))
 
     def test_items_are_chosen_and_left_out_and_return_to_what_still_exists(self):
         api = self.api
@@ -223,7 +223,7 @@ class OneSite(Restoring):
             (ids[adapter], ids[data.id], ids[held.id]),
         )
         api.models.delete(ids[adapter])
-        self.assertEqual(outcomes(self.restore(backup, "--dry-run"))[None], "deleted_again")
+        self.assertEqual(outcomes(self.restore(backup, ""))[None], "deleted_again")
 
     def test_a_refusal_names_its_cause_and_changes_nothing(self):
         file = upload(self.api, "large.bin", LARGE)
@@ -432,5 +432,5 @@ class TwoSites(Sites, Restoring):
             upload(self.openai(self.key, at=B, max_retries=3), "b.txt")
             backup = self.backup(at=B)
             until(lambda: self.izar("sites declare-lost b"))
-            self.assertEqual(outcomes(self.restore(backup, "--dry-run")), {"b.txt": "not_deleted"})
+            self.assertEqual(outcomes(self.restore(backup, "")), {"b.txt": "not_deleted"})
         until(lambda: names(self.api) == ["b.txt"])

@@ -92,7 +92,7 @@ class Cluster:
             self.refuse_fall_back(deadline, name)
         finally:
             with contextlib.suppress(Failure):
-                self.izar_text(Deadline(STOP_TIMEOUT_S), "models", "undeploy", name)
+                self.izar_text(Deadline(STOP_TIMEOUT_S), "models", "undeploy", name, "--yes")
 
     def deploy(self, deadline: Deadline, model: str, name: str, *options: str | int) -> None:
         try:

@@ -23,7 +23,7 @@ impl ResolvedSelection {
             let mut ids = BTreeSet::new();
             for name in names {
                 ids.extend(by_name.get(name).with_context(|| {
-                    format!("the backup has no deleted item `{name:.200}`; to list those that it has, use --dry-run without --only and --except")
+                    format!("the backup has no deleted item `{name:.200}`; to list those that it has, leave out --only, --except and --yes")
                 })?);
             }
             anyhow::Ok(ids)
