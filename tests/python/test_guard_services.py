@@ -345,7 +345,7 @@ class Contract(Guarded):
             ([], "no `action`"),
             ({"action": "Zelda"}, "no `action`"),
         ]:
-            self.guard("names --answers")
+            self.guard("names --answers --fail-open=false")
             for self.service.judge in (on_answers(reply), lambda check, reply=reply: reply):
                 self.unavailable(cause, stream=True)
             self.guard("names --answers --fail-open")
