@@ -1,3 +1,5 @@
+//! Tests of how long jobs run, and of what is evicted first.
+
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
