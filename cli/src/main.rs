@@ -268,11 +268,7 @@ fn find_conflict(CommandLineArgs { globals, command }: &CommandLineArgs) -> Opti
         | TopLevelCommand::Audit(audit::AuditTrailCommand::Search(audit::AuditSearchArgs {
             csv: true,
             ..
-        }))
-            if globals.json =>
-        {
-            Some("use either --csv or --json")
-        }
+        })) if globals.json => Some("use either --csv or --json"),
         _ if globals.address.is_none() => None,
         _ if globals.socket.is_some() => Some("use either --address or --socket"),
         TopLevelCommand::Dev(_)
