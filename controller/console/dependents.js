@@ -5,17 +5,20 @@ import { SLOW_MS, get } from "./api.js";
 import { h } from "./dom.js";
 import { number, t } from "./text.js";
 
-/** @typedef {{project: string, id: string, model: string, revision?: string}} StoredItem */
+/** @typedef {{project: string, id: string, model: string, revision?: string, vision_model?: string}} StoredItem */
 /** @typedef {{bases: (StoredItem & {documents: number})[], adapters?: StoredItem[], unreadable: string[]}} StoredItems */
 
 /** A dialog counts the others. */
 const MAX_NAMED = 20;
 
+/** @param {StoredItem} item @param {string} name */
+const uses = (item, name) => item.model === name || item.vision_model === name;
+
 /** @param {{name: string, aliases: string[]}} deployment */
 export async function dependentsOfDeployment({ name, aliases }) {
   /** @type {[string[], Route[]]} */
   const [items, routes] = await Promise.all([
-    storedItems(({ model }) => model === name || aliases.includes(model)),
+    storedItems((item) => [name, ...aliases].some((one) => uses(item, one))),
     get("routes", SLOW_MS),
   ]);
   const leading = routes.filter(
@@ -26,7 +29,7 @@ export async function dependentsOfDeployment({ name, aliases }) {
 }
 
 /** @param {string} name */
-export const dependentsOfAlias = async (name) => warning(await storedItems((item) => item.model === name));
+export const dependentsOfAlias = async (name) => warning(await storedItems((item) => uses(item, name)));
 
 /** The knowledge bases whose vectors a model of the library has made. @param {string} revision */
 export const dependentsOfModel = async (revision) => warning(await storedItems((item) => item.revision === revision));

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 import consent
 import httpx
@@ -277,6 +278,16 @@ class Losses(Site):
         with httpx.Client(transport=transport) as admin:
             answer = admin.put(f"http://localhost/v1/audit/holds/{self.project}", json={"reason": "third"})
         self.assertEqual(answer.status_code, 409)
+        self.izar(f"audit release {self.project} --yes")
+
+    def test_of_simultaneous_holds_with_one_name_only_one_is_placed(self):
+        def place(reason):
+            transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
+            with httpx.Client(transport=transport, timeout=None) as admin:
+                return admin.put(f"http://localhost/v1/audit/holds/{self.project}", json={"reason": reason}).status_code
+
+        with ThreadPoolExecutor(8) as pool:
+            self.assertEqual(sorted(pool.map(place, "abcdefgh")), [200] + [409] * 7)
         self.izar(f"audit release {self.project} --yes")
 
     def test_audit_release(self):

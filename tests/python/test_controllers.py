@@ -91,12 +91,12 @@ class Controllers(unittest.TestCase):
         security = bed.admin("keys create --roles security")["key"]
         self.assertEqual(bed.request(security, f"DELETE /admin/v1/controllers/{C2}").status_code, 403)
         bed.add(C4, C1)
-        self.refused(f"remove {C2}", f"{C4} is still joining")
+        self.refused(f"remove {C2} --yes", f"{C4} is still joining")
         bed.izar(f"controllers remove {C4} --yes")
 
         bed.kill(C3)
         bed.wait_for_quorum(C1)
-        self.refused(f"remove {C2}", f"lose its majority.*{C3}")
+        self.refused(f"remove {C2} --yes", f"lose its majority.*{C3}")
         self.refused(f"set-address {C2} {free}", "lose its majority")
         self.refused(f"add {C4} {free}", f"no answer from {C3}")
         self.assertIn("lose its majority", bed.izar("--json acts"))
@@ -163,7 +163,7 @@ class Controllers(unittest.TestCase):
         bed.wait_for_partner(C1)
         bed.wait_for_quorum(C1)
         key = bed.deploy()
-        self.refused(f"remove {C1}", "only voting controller")
+        self.refused(f"remove {C1} --yes", "only voting controller")
 
         bed.write(C2, [C1, C2], closed)
         bed.start(C2)

@@ -73,12 +73,15 @@ class Together(Sites):
 
         # A stream is not continued with other numerics.
         stream = {"model": "tiny", "stream": True, "temperature": 0, "ignore_eos": True}
-        resume = {"Last-Event-ID": re.search("id: (.*)", self.chat(A, headers={"X-Izar-Event-Ids": "true"}, **stream).text)[1]}
+        texts = [self.chat(A, headers={"X-Izar-Event-Ids": "true"}, **stream).text for _ in range(2)]
+        resume, resume_later = [{"Last-Event-ID": re.search("id: (.*)", text)[1]} for text in texts]
         until(lambda: not self.izar("turns list --open")["turns"])
         self.settle()
         self.assertEqual(self.chat(B, headers=resume, **stream).status_code, 200)
+        numerics = self.chat(B, model="tiny").json()["system_fingerprint"]
         self.change("models deploy tiny --cache-type f32")
-        until(lambda: self.chat(B, headers=resume, **stream).status_code == 409)
+        until(lambda: self.chat(B, model="tiny").json().get("system_fingerprint", numerics) != numerics)
+        until(lambda: self.chat(B, headers=resume_later, **stream).status_code == 409)
         self.change("models undeploy tiny")
 
     def test_a_draft_model_crosses_the_link_and_outlives_its_removal_at_the_other_site(self):

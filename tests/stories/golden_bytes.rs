@@ -194,6 +194,7 @@ fn no_message_is_without_golden_bytes() {
         // On disk: turns that will be recorded once there is a quorum again.
         "NoQuorumTurnEntry",
         "KmsEnvelopeHeader",
+        "ProhibitionBatch",
         // On disk, but made again if it cannot be read.
         "AuditSegmentIndex",
         "HistoryFileHeader",

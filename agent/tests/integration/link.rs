@@ -274,7 +274,7 @@ async fn jobs_reach_their_worker_and_events_come_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_cancels_by_stopping_or_resetting_a_stream() {
+async fn a_controller_cancels_by_stopping_a_stream_however_its_own_side_ends() {
     let dir = tempfile::tempdir().unwrap();
     let controller = bind(&node_tls(dir.path(), NodeRole::Controller, "c1"));
     let agent = Agent::start(dir.path(), &[controller.local_addr()]);
@@ -282,7 +282,7 @@ async fn a_controller_cancels_by_stopping_or_resetting_a_stream() {
     let model = echo(20_000);
     session.assign(1, &[&model]).await;
     session.report_until("a ready worker", is_ready).await;
-    for how in ["stop", "reset"] {
+    for how in ["finish", "reset"] {
         let (mut tx, mut rx) = session.submit("m.0", &model, 10_000).await;
         within("a token", rx.expect::<JobEvent>()).await.unwrap();
         session
@@ -291,12 +291,10 @@ async fn a_controller_cancels_by_stopping_or_resetting_a_stream() {
             })
             .await;
         match how {
-            "stop" => {
-                quic::finish(&mut tx);
-                quic::stop(&mut rx);
-            }
+            "finish" => quic::finish(&mut tx),
             _ => quic::reset(&mut tx),
         }
+        quic::stop(&mut rx);
         session
             .report_until(how, |report| report.workers[0].load.running == 0)
             .await;

@@ -46,7 +46,10 @@ impl ModelDependents {
             names.extend(aliases.filter_map(|alias| alias.as_str()));
         }
 
-        let mut dependents = self.bases(|base| names.contains(&base.model.as_str()));
+        let mut dependents = self.bases(|base| {
+            let mut models = base.vision_model.iter().chain([&base.model]);
+            models.any(|model| names.contains(&model.as_str()))
+        });
         let adapters = self.0.adapters.iter();
         dependents.extend(
             adapters

@@ -38,4 +38,7 @@ pub struct KnowledgeBaseView {
     pub is_served: Option<bool>,
     /// Whether it has documents from earlier readers or from an earlier model.
     pub needs_reindex: bool,
+    /// The deployment that reads its scans.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vision_model: Option<DeploymentId>,
 }

@@ -450,9 +450,11 @@ impl Command {
                 AdminCallEffect::Change(command) => command.level(),
                 AdminCallEffect::Local { .. } | AdminCallEffect::Refused(_) => FEATURE_LEVEL_5,
             },
-            Command::Authorized { command, .. } | Command::IfUnchanged { command, .. } => {
-                command.level()
-            }
+            Command::Authorized { command, .. } => command.level(),
+            Command::IfUnchanged { expected, command } => expected
+                .iter()
+                .map(CommandPrecondition::level)
+                .fold(command.level(), u16::max),
             Command::RepeatErasures(erasures) => erasures
                 .iter()
                 .map(ErasureRecord::level)

@@ -4,13 +4,16 @@
 //! Most commands replace a whole row. If that row was computed from an earlier one, the command would undo whatever was
 //! committed in between. `Command::IfUnchanged` refuses it instead, and its handler retries.
 
-use izar_common::id::{ApiKeyId, DeploymentId, ItemId, ProjectId, TenantId};
+use izar_common::id::{ApiKeyId, DeploymentId, ItemId, LegalHoldId, ProjectId, TenantId};
 use izar_common::wire::Extensible;
+use izar_common::wire::level::{FEATURE_LEVEL_5, FEATURE_LEVEL_6};
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicatedState;
+use crate::access::external_services::ProjectGuardRule;
 use crate::access::policy::Policy;
 use crate::access::tenants::{Project, Tenant};
+use crate::audit::LegalHold;
 use crate::base::names::RemovedTenantOrProjectId;
 use crate::deployments::Deployment;
 use crate::deployments::options::ServingOptions;
@@ -40,6 +43,18 @@ pub enum CommandPrecondition {
     Attributes(items::QualifiedItemId, Option<ItemId>),
     /// A knowledge base has no document of this file.
     NoDocument(items::QualifiedItemId, ItemId),
+    Guard(ProjectId, Option<Extensible<ProjectGuardRule>>),
+    Hold(LegalHoldId, Option<LegalHold>),
+}
+
+impl CommandPrecondition {
+    /// The feature level that a reader needs.
+    pub fn level(&self) -> u16 {
+        match self {
+            Self::Guard(..) | Self::Hold(..) => FEATURE_LEVEL_6,
+            _ => FEATURE_LEVEL_5,
+        }
+    }
 }
 
 impl ReplicatedState {
@@ -80,6 +95,8 @@ impl ReplicatedState {
             CommandPrecondition::NoDocument(store, file) => self.is_item_gone_or(store, |store| {
                 self.original_documents(store, *file).is_empty()
             }),
+            CommandPrecondition::Guard(id, was) => config.guard_of(id) == was.as_deref(),
+            CommandPrecondition::Hold(id, was) => config.legal_holds.get(id) == was.as_ref(),
         }
     }
 

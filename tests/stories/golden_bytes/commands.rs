@@ -117,6 +117,9 @@ pub(super) fn commands(frames: &mut Frames) {
         Command::SetRoute { .. } => "set-route",
         Command::SetMembers(_) => "set-members",
         Command::SetNote { .. } => "set-note",
+        Command::IfUnchanged { expected, .. } if expected.len() == 2 => {
+            "if-guard-and-hold-unchanged"
+        }
         Command::IfUnchanged { .. } => "if-unchanged",
         Command::Authorized { .. } => "authorized",
         Command::Remove(_) => "remove",
@@ -192,6 +195,7 @@ pub(super) fn commands(frames: &mut Frames) {
         .chain([Command::RepeatProhibitions(super::erasures::prohibitions())])
         .chain([super::joining::join()])
         .chain([super::concurrent::if_unchanged()])
+        .chain([super::concurrent::if_guard_and_hold_unchanged()])
         .chain([set_options(name("echo"))])
         .chain([Command::ClearCache(Some(name("bank")))])
         .chain([

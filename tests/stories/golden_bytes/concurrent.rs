@@ -2,7 +2,9 @@
 
 use izar_common::id::{ItemId, TurnId};
 use izar_common::wire::Extensible;
+use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::access::removals::RemovedTenantOrProjectId;
+use izar_state::audit::LegalHold;
 use izar_state::base::head::ProgramVersion;
 use izar_state::base::rows::EncodedRow;
 use izar_state::command::Command;
@@ -36,6 +38,23 @@ pub fn if_unchanged() -> Command {
         ],
         command: Command::Expire.into(),
     }
+}
+
+pub fn if_guard_and_hold_unchanged() -> Command {
+    let guard = ProjectGuardRule {
+        service: "names".into(),
+        checks_answers: true,
+        fails_open: false,
+    };
+    let hold = LegalHold {
+        name: name("case"),
+        reason: "court".into(),
+        since_ms: 7,
+    };
+    Command::Expire.with_preconditions(vec![
+        CommandPrecondition::Guard(name("desk"), Some(Extensible(guard))),
+        CommandPrecondition::Hold(name("case"), Some(hold)),
+    ])
 }
 
 /// A deployment and its options, with a version for each field.

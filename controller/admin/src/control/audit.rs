@@ -24,12 +24,13 @@ use izar_state::access::keys;
 use izar_state::audit::{AuditCommand, AuditEvent, AuditRecord, AuditTrailPosition, LegalHold};
 use izar_state::calendar;
 use izar_state::command::{AdminCallEffect, Command};
+use izar_state::preconditions::CommandPrecondition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::error::Error;
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{UnreadJsonBody, check_range, read_json};
+use super::proposals::{UnreadJsonBody, check_range, read_json, retry_on_conflict};
 use super::{ControlApi, ControlApiState, backup, explain};
 
 /// The default number of records on a page.
@@ -339,16 +340,19 @@ pub(super) async fn place_hold(
         reason,
         since_ms: parse_time_field("since", since)?.unwrap_or(0),
     };
-    let config = control.linearizable_config().await?;
-    let old = config.legal_holds.get(&hold.name);
-    if !replace && old.is_some_and(|old| !hold.extends(old)) {
-        return Err(Error::Conflict(format!(
-            "legal hold {name} has another reason, or keeps older records; choose another name, or set replace"
-        )));
-    }
-    control
-        .propose(Command::Audit(AuditCommand::Hold(hold.clone())))
-        .await?;
+    retry_on_conflict(|| async {
+        let config = control.linearizable_config().await?;
+        let old = config.legal_holds.get(&hold.name);
+        if !replace && old.is_some_and(|old| !hold.extends(old)) {
+            return Err(Error::Conflict(format!(
+                "legal hold {name} has another reason, or keeps older records; choose another name, or set replace"
+            )));
+        }
+        let unchanged = CommandPrecondition::Hold(hold.name.clone(), old.cloned());
+        let command = Command::Audit(AuditCommand::Hold(hold.clone()));
+        control.propose_if_unchanged(vec![unchanged], command).await
+    })
+    .await?;
     Ok(Json(hold))
 }
 

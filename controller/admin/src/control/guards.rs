@@ -8,11 +8,12 @@ use izar_common::wire::Extensible;
 use izar_inference::guards::GuardVerdict;
 use izar_state::access::external_services::ProjectGuardRule;
 use izar_state::command::Command;
+use izar_state::preconditions::CommandPrecondition;
 
 use super::error::Error;
 use super::filters::{FilterOrGuardRemovalResponse, parse_project_id};
 use super::listings::{QueryParams, StaleReadQuery, parse_query};
-use super::proposals::{UnreadJsonBody, read_json};
+use super::proposals::{UnreadJsonBody, read_json, retry_on_conflict};
 use super::{ControlApi, ControlApiState};
 
 pub(super) async fn list(
@@ -37,20 +38,28 @@ pub(super) async fn put(
     let project = parse_project_id(&name)?;
     let request = read_json(body).await?;
     check_service(&control, &request.service)?;
-    let config = control.linearizable_config().await?;
-    let old = config.guard_of(&project);
-    let did_check_answers = old.is_some_and(|old| old.checks_answers);
-    let did_fail_open = old.is_some_and(|old| old.fails_open);
-    let guard = ProjectGuardRule {
-        service: request.service,
-        checks_answers: request.checks_answers.unwrap_or(did_check_answers),
-        fails_open: request.fails_open.unwrap_or(did_fail_open),
-    };
-    let view = guard_view(&project, &guard);
-    let guard = Some(Extensible(guard));
-    control
-        .propose(Command::SetGuard { project, guard })
-        .await?;
+    let view = retry_on_conflict(|| async {
+        let config = control.linearizable_config().await?;
+        let old = config.guard_of(&project);
+        let did_check_answers = old.is_some_and(|old| old.checks_answers);
+        let did_fail_open = old.is_some_and(|old| old.fails_open);
+        let guard = ProjectGuardRule {
+            service: request.service.clone(),
+            checks_answers: request.checks_answers.unwrap_or(did_check_answers),
+            fails_open: request.fails_open.unwrap_or(did_fail_open),
+        };
+        let view = guard_view(&project, &guard);
+        let unchanged = CommandPrecondition::Guard(project.clone(), old.cloned().map(Extensible));
+        let command = Command::SetGuard {
+            project: project.clone(),
+            guard: Some(Extensible(guard)),
+        };
+        control
+            .propose_if_unchanged(vec![unchanged], command)
+            .await?;
+        Ok(view)
+    })
+    .await?;
     log::info!(project:% = view.project, guard:% = view.service; "guard set");
     Ok(Json(view))
 }

@@ -70,5 +70,6 @@ async fn describe(
         project: base.item.project,
         model: base.settings.model,
         revision: base.settings.revision,
+        vision_model: base.settings.vision_model,
     })
 }

@@ -14,6 +14,7 @@ use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use izar_common::id::{DeploymentId, MAX_MODEL_NAME_BYTES};
 use izar_common::secret_scan;
+use izar_common::wire::level::FEATURE_LEVEL_5;
 use izar_consensus::raft::on_behalf_of;
 use izar_scheduler::planner;
 use izar_state::access::authority::CallerAndRequiredScope;
@@ -141,12 +142,15 @@ pub(super) async fn retry_on_conflict<T, F: Future<Output = Result<T, Error>>>(
 
 impl ControlApi {
     /// Like [`Self::propose`], for a command that was computed from the values in `preconditions`. The state refuses
-    /// the command if one of them has changed.
+    /// the command if one of them has changed. During an upgrade, those that older controllers cannot read are left out.
     pub(super) async fn propose_if_unchanged(
         &self,
-        preconditions: Vec<CommandPrecondition>,
+        mut preconditions: Vec<CommandPrecondition>,
         command: Command,
     ) -> Result<(), Error> {
+        let state = self.deps.raft.state();
+        let level = state.read(|state| state.shared_feature_level());
+        preconditions.retain(|precondition| precondition.level() <= level.max(FEATURE_LEVEL_5));
         self.propose(command.with_preconditions(preconditions))
             .await
     }

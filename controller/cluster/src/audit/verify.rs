@@ -169,7 +169,9 @@ impl TrailVerificationReport {
             }
         }
         let mut checkpoints = AuditCheckpointVerifier {
-            may_begin_late: is_copy || trail.beginning.is_some_and(|start| start.unrecorded == 0),
+            may_begin_late: is_copy
+                || trail.selection.is_some()
+                || trail.beginning.is_some_and(|start| start.unrecorded == 0),
             ..AuditCheckpointVerifier::default()
         };
         match trail.selection {

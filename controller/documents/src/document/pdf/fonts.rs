@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use hayro_interpret::font::{FontData, Glyph, GlyphRun, OutlineGlyph};
+use hayro_interpret::font::{FontData, Glyph, GlyphRun, OutlineGlyph, StandardFont};
 use hayro_interpret::hayro_cmap::{BfString, CMap, CMapName, CidFamily, load_embedded};
 use hayro_interpret::hayro_syntax::Pdf;
 use hayro_interpret::hayro_syntax::object::{self, Array, Dict, Name, Stream};
@@ -37,6 +37,8 @@ pub(super) struct PdfFont {
     name: String,
     symbol_font: Option<SymbolFont>,
     program: Option<FontData>,
+    /// Whether `program` is the file's own, and no substitute.
+    is_embedded: bool,
     fallback: OnceCell<FallbackUnicodeMap>,
     has_identity_to_unicode: OnceCell<bool>,
 }
@@ -80,6 +82,7 @@ impl<'a> PdfFontCache<'a> {
                     || data.weight >= Some(600),
                 name: name.clone(),
                 symbol_font: SymbolFont::from_name(name),
+                is_embedded: !is_substitute(&data.data),
                 program: Some(data.data),
                 fallback: OnceCell::new(),
                 has_identity_to_unicode: OnceCell::new(),
@@ -236,7 +239,7 @@ impl PdfFont {
         let Glyph::Outline(glyph) = glyph else {
             return true;
         };
-        glyph.glyph_id().to_u32() != 0 && (self.program.is_some() || glyph.char_code() <= 0xff)
+        glyph.glyph_id().to_u32() != 0 && (self.is_embedded || glyph.char_code() <= 0xff)
     }
 }
 
@@ -306,4 +309,16 @@ fn cid_family(font: &Dict<'_>) -> Option<CidFamily> {
         registry?.trim_ascii(),
         ordering?.trim_ascii(),
     ))
+}
+
+/// Whether a font program is one that hayro uses in place of a missing one.
+fn is_substitute(program: &FontData) -> bool {
+    use StandardFont::*;
+    #[rustfmt::skip]
+    let substitutes = [
+        Helvetica, HelveticaBold, HelveticaOblique, HelveticaBoldOblique, Courier, CourierBold, CourierOblique,
+        CourierBoldOblique, TimesRoman, TimesBold, TimesItalic, TimesBoldItalic, ZapfDingBats, Symbol,
+    ];
+    let is_same = |font: &StandardFont| (*font.get_font_data().0).as_ref() == (**program).as_ref();
+    substitutes.iter().any(is_same)
 }

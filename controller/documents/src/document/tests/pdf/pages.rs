@@ -121,7 +121,7 @@ fn half_a_clause_is_no_heading_but_a_short_line_before_a_page_break_is() {
 
     let heading = "（一）个人借款的补偿金额";
     let read = cited(&file(&[&(above + &chinese(100, heading)), &second], ""));
-    assert_eq!(read[1], format!("2 {heading}|一千万元为限。"));
+    assert_eq!(read[2], format!("2 {heading}|一千万元为限。"));
 }
 
 #[test]
