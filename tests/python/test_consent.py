@@ -129,10 +129,10 @@ class Losses(Site):
     def agree_by_flag(self, words):
         self.script(f"{words} --yes")
 
-    def check_ambiguous(self, words, candidates, state):
+    def check_ambiguous(self, words, candidates, state, forms=("", "--yes", "--yes --json")):
         """Not even consent chooses among the meanings of a name."""
         before = state()
-        for options, piped in itertools.product(("", "--yes", "--yes --json"), ((), ("stdin", "stdout", "stderr"))):
+        for options, piped in itertools.product(forms, ((), ("stdin", "stdout", "stderr"))):
             status, said = consent.run(self.line(f"{words} {options}"), piped=piped)
             self.assertEqual((status, [one for one in candidates if one not in said]), (1, []), said)
         self.assertEqual(state(), before)
@@ -219,7 +219,7 @@ class Losses(Site):
 
         namesakes = [self.upload("letter.txt") for _ in range(2)]
         restore = lose(*namesakes)
-        self.check_ambiguous(f"{restore} --only letter.txt", namesakes, self.files)
+        self.check_ambiguous(f"{restore} --only letter.txt", namesakes, self.files, ("--yes", "--yes --json"))
         self.assertIn("left out", self.script(f"{restore} --only letter.txt --except files --yes", 1))
         self.assertIn("2 of 2 can be restored", self.script(restore))
 

@@ -113,7 +113,7 @@ class OneSite(Users, Cluster):
         self.assertIn("UTF-8", refusal([(HEADER, b"\xff")]))
         self.assertIn("1 to 1024 bytes", self.fails("contexts remove default --user= --yes"))
         self.assertIn("nowhere", self.fails("contexts export nowhere --user a"))
-        self.assertIn("cannot be combined", self.fails("audit search --user a --status 200"))
+        self.assertIn("cannot be combined", self.fails("audit search --user a --status 200 --records"))
         self.assert_nothing_is_stored("contexts remove default --user=-x --yes")
         line = [f"{IZAR}-controller", "--check-config", "--config", "/dev/stdin"]
         for header in ("Authorization", "X-API-Key", "cookie"):

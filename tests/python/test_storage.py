@@ -92,7 +92,7 @@ class Storage(Cluster):
         ward.chat.complete(**HELLO, context_id=ward_kept)
         self.refused(40401, ward.contexts.get, ward_erased)
 
-        for words in ("tenants erase ward --dry-run", "tenants erase ward"):
+        for words in ("tenants erase ward --dry-run", "tenants erase ward --yes"):
             self.assertEqual(self.change(words)["contexts"], 1)
         until(lambda: not self.holders(kept_text) and not self.holders(erased_text) and not list(volume.rglob("*.texts")))
         self.assertEqual(self.change(f"tenants restore ward {of_ward}"), {"restored": 0, "skipped": 2})

@@ -24,6 +24,7 @@ use izar_common::wire::work::{ExpectedCacheHit, WorkerProgress, WorkerWork};
 use izar_common::wire::worker::AgentToWorker;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+pub use coalescing::MIN_COALESCED_ANSWERS;
 use inbox::JobEventInbox;
 use meter::WorkMeter;
 

@@ -46,13 +46,14 @@ use tokio::process::{Child, Command};
 use super::crashes::WorkerExitCause;
 use super::files::ModelFilePaths;
 use super::hang_detector::HangDetector;
-use super::jobs::WorkerJobTable;
+use super::jobs::{MIN_COALESCED_ANSWERS, WorkerJobTable};
 use super::tail::WorkerLogTail;
 use deadline::StartupDeadline;
 
-/// A worker that is faster than its agent always has another step ready. Tokio would let its reader go on for 128 of
-/// them, which can take seconds without a report.
-const MAX_EVENTS_WITHOUT_YIELD: usize = 1024;
+/// A worker that is faster than its agent always has another step ready, and reading those would leave no time to send
+/// tokens and reports. So once the delivery of steps has taken this long in all, the reader pauses, which slows the worker.
+const DELIVERY_TIME_BETWEEN_PAUSES: Duration = Duration::from_millis(2);
+const PAUSE_PER_DELIVERY_TIME: u32 = 3;
 
 /// Without these variables, a worker of 0.5.0 reports no steps of starting up, no warnings and no progress. They are set
 /// only for a rollback: once that has replaced the program's file, a running agent starts workers of 0.5.0.
@@ -316,17 +317,22 @@ impl WorkerProcess {
         let tx = &mut self.tx;
         let step_count = AtomicU64::new(0);
         let reading = async {
-            let mut events_without_yield = 0;
+            let mut delivery_time = Duration::ZERO;
             loop {
                 match rx.next::<WorkerToAgent>().await {
                     Ok(Some(WorkerToAgent::Step { events, load })) => {
                         step_count.fetch_add(1, Relaxed);
-                        events_without_yield += events.len();
+                        let began = Instant::now();
+                        let is_busy = events.len() >= MIN_COALESCED_ANSWERS;
                         jobs.deliver(events);
                         on_load(load);
-                        if events_without_yield >= MAX_EVENTS_WITHOUT_YIELD {
-                            events_without_yield = 0;
-                            tokio::task::yield_now().await;
+                        if is_busy {
+                            delivery_time += began.elapsed();
+                        }
+                        if delivery_time >= DELIVERY_TIME_BETWEEN_PAUSES {
+                            let pause =
+                                PAUSE_PER_DELIVERY_TIME * std::mem::take(&mut delivery_time);
+                            tokio::time::sleep(pause).await;
                         }
                     }
                     Ok(Some(WorkerToAgent::Progress(progress))) => {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::WorkerJobTable;
 
 /// With fewer running answers, every token is passed on at once.
-const MIN_COALESCED_ANSWERS: usize = 64;
+pub const MIN_COALESCED_ANSWERS: usize = 64;
 
 /// The interval grows with the load, so that a worker causes about 4,000 events a second.
 const INTERVAL_PER_ANSWER: Duration = Duration::from_micros(250);
@@ -17,8 +17,9 @@ const INTERVAL_PER_ANSWER: Duration = Duration::from_micros(250);
 /// Text that arrives this often still seems to flow.
 const MAX_INTERVAL: Duration = Duration::from_millis(60);
 
-/// The connections send only once the woken readers have run. Behind thousands, the agent would seem dead.
-const MAX_READERS_WOKEN_AT_ONCE: usize = 256;
+/// The connections send only once the woken readers have run. Behind thousands, the agent would seem dead. This many
+/// stay in the queue of Tokio's thread; what overflows it waits far longer.
+const MAX_READERS_WOKEN_AT_ONCE: usize = 64;
 
 /// The time between two rounds, if there are any.
 pub(super) fn interval(running_answers: usize) -> Option<Duration> {
