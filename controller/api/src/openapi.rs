@@ -27,6 +27,20 @@ pub const TRUNCATION_FIELD_DOC: FieldDoc = field_doc(
 )
 .constrained(&[OpenApiFieldConstraint::OneOf(&["auto", "disabled"])]);
 
+/// Lines of a usage report. Their cached tokens are known, unknown, and hidden.
+pub fn sample_usage_lines() -> [Value; 3] {
+    let hidden = json!({
+        "day": "2026-12-24", "tenant": "default", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
+        "calls": 2, "prompt_tokens": 62, "completion_tokens": 40, "reserved_tokens": 0,
+    });
+    let [known, unknown] = [Some(16), None].map(|tokens| {
+        let mut line = hidden.clone();
+        line["cached_tokens"] = tokens.into();
+        line
+    });
+    [known, unknown, hidden]
+}
+
 mod errors;
 mod samples;
 mod schema;

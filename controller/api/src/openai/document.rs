@@ -14,7 +14,7 @@ use super::{
 };
 use crate::openapi::{
     FieldDoc, NO_UPPER_LIMIT, OpenApiFieldConstraint, RouteDoc, RouteErrorSet,
-    TRUNCATION_FIELD_DOC, field_doc,
+    TRUNCATION_FIELD_DOC, field_doc, sample_usage_lines,
 };
 
 mod objects;
@@ -377,10 +377,6 @@ pub fn route_docs() -> Vec<RouteDoc> {
     reranker["task"] = "rerank".into();
     reranker["available"] = true.into();
     let gap = json!({"reason": "restored", "from": "2026-12-01", "to": "2026-12-02"});
-    let usage = json!({
-        "day": "2026-12-24", "tenant": "default", "project": "default", "key": "key-5f0c2a9e41d7b386", "model": "smollm2-135m",
-        "calls": 2, "prompt_tokens": 62, "cached_tokens": 16, "completion_tokens": 40, "reserved_tokens": 0,
-    });
     let mut routes = vec![
         RouteDoc::post_for_dialect(&OpenAiChatDialect, "Answers a conversation", CHAT_ANSWER_DOCS, write_error)
         .request_body(
@@ -449,7 +445,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
             RouteErrorSet::Inference,
             write_error,
         )
-        .json_response(vec![json!({"object": "list", "data": [usage], "incomplete": [gap]})], &[]),
+        .json_response(vec![json!({"object": "list", "data": sample_usage_lines(), "incomplete": [gap]})], &[]),
         RouteDoc::get("/v1/key", "Shows the scopes and quotas of the caller's key and project, and their usage today", RouteErrorSet::Inference, write_error)
             .json_response(vec![json!({"object": "key", "id": "key-1", "tenant": "default", "day": "2026-12-24"})], &[]),
         RouteDoc::get("/v1/models", "Lists the models", RouteErrorSet::ApiKey, write_error)

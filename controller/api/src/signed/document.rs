@@ -12,7 +12,7 @@ use super::{
 };
 use crate::openapi::{
     FieldDoc, OpenApiFieldConstraint, OpenApiFieldTypes, RouteDoc, RouteErrorSet,
-    TRUNCATION_FIELD_DOC, field_doc,
+    TRUNCATION_FIELD_DOC, field_doc, sample_usage_lines,
 };
 
 const MODEL_ID_FIELD_DOC: FieldDoc = field_doc(
@@ -91,10 +91,7 @@ pub fn route_docs() -> Vec<RouteDoc> {
         RouteDoc::delete(path, summary, RouteErrorSet::Signed, error_response)
             .json_response(in_envelopes(data), &[])
     };
-    let usage = json!({"usage": [{
-        "day": "2026-12-01", "tenant": "bank", "project": "risk", "key": "key-…", "model": "smollm2-135m",
-        "calls": 1, "prompt_tokens": 14, "completion_tokens": 3, "reserved_tokens": 0,
-    }], "incomplete": [{"reason": "restored", "from": "2026-12-01", "to": "2026-12-02"}]});
+    let usage = json!({"usage": sample_usage_lines(), "incomplete": [{"reason": "restored", "from": "2026-12-01", "to": "2026-12-02"}]});
     let page = json!({
         "contexts": [{"context_id": "ctx_…", "turns": 1, "created_ms": 0, "expires_ms": 0}], "next": "ctx_…",
     });
