@@ -57,6 +57,10 @@ fn resolve_day(text: String, days: &[u8]) -> anyhow::Result<String> {
     }
     let mut dates = days.iter().map(|day| format!("{text}-{day:02}"));
     let date = dates.find(|date| parse_time_ms(date).is_some());
+    ensure!(
+        date.is_some() || text.matches('-').count() != 1,
+        "{text:.40} is not a month; write one such as 2026-12"
+    );
     Ok(date.unwrap_or(text))
 }
 
@@ -76,11 +80,11 @@ mod tests {
             ("2027-02", ["2027-02-01", "2027-02-28"]),
             ("2028-02", ["2028-02-01", "2028-02-29"]),
             ("2027-04-05", ["2027-04-05"; 2]),
-            ("2027-13", ["2027-13"; 2]),
             ("2027", ["2027"; 2]),
         ] {
             let found = [first_day, last_day].map(|day| day(text.into()).unwrap());
             assert_eq!(found, days);
         }
+        assert!(first_day("2027-13".into()).is_err());
     }
 }

@@ -125,3 +125,7 @@ class Bills(Site):
             ("usage --quotas --tenant nobody", "nobody"),
         ):
             self.assertIn(named, self.fails(words))
+        headers = {"Authorization": f"Bearer {self.izar('keys create')['key']}"}
+        reversed_period = self.http.get(f"{self.endpoints[0]}/v1/usage?from=2027-01-10&to=2027-01-01", headers=headers)
+        self.assertEqual(reversed_period.status_code, 400)
+        self.assertIn("`to` is before `from`", reversed_period.text)

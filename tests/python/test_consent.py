@@ -274,18 +274,14 @@ class Losses(Site):
     def test_audit_hold(self):
         for options in ("--reason first --since 2021-01-01", "--reason second"):
             self.check_hold(f"audit hold {self.project} {options}")
-        transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
-        with httpx.Client(transport=transport) as admin:
-            answer = admin.put(f"http://localhost/v1/audit/holds/{self.project}", json={"reason": "third"})
-        self.assertEqual(answer.status_code, 409)
-        self.izar(f"audit release {self.project} --yes")
 
-    def test_of_simultaneous_holds_with_one_name_only_one_is_placed(self):
         def place(reason):
             transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))
             with httpx.Client(transport=transport, timeout=None) as admin:
                 return admin.put(f"http://localhost/v1/audit/holds/{self.project}", json={"reason": reason}).status_code
 
+        self.assertEqual(place("third"), 409)
+        self.izar(f"audit release {self.project} --yes")
         with ThreadPoolExecutor(8) as pool:
             self.assertEqual(sorted(pool.map(place, "abcdefgh")), [200] + [409] * 7)
         self.izar(f"audit release {self.project} --yes")

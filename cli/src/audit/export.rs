@@ -121,7 +121,7 @@ fn verify_proofs(path: &Path, trusted_key: Option<Hash>, as_json: bool) -> anyho
     let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
     let bundle: AuditProofBundle = read().with_context(|| {
         let path = path.display();
-        format!("{path} is neither the folder of an export nor a proof")
+        format!("{path} is neither the folder of an export nor a proof; unpack a tar file first")
     })?;
     ensure!(
         !bundle.proofs.is_empty(),

@@ -79,8 +79,15 @@ impl QuotaAccounting {
         let now_ms = self.raft.clock().now().ms();
         let report =
             || reports::usage_report(self.raft.state(), Some(&caller.project.id), &period, now_ms);
-        tokio::task::block_in_place(report)
-            .map_err(|error| Error::invalid(error.parameter, error.to_string()))
+        let report = tokio::task::block_in_place(report)
+            .map_err(|error| Error::invalid(error.parameter, error.to_string()))?;
+        let day = |text: &Option<String>| text.as_deref().and_then(calendar::parse_day);
+        match (day(&period.from), day(&period.to)) {
+            (Some(from), Some(to)) if to < from => {
+                Err(Error::invalid("to", "`to` is before `from`"))
+            }
+            _ => Ok(report),
+        }
     }
 
     /// What the caller's key and its project have used on a day.

@@ -284,13 +284,12 @@ fn read_requests(
     let (Some(newest), Some(oldest)) = (anchors.first(), anchors.last()) else {
         return Ok(requests);
     };
+    // Copies arrive at any time, and after a restore two of them can have records of one request.
+    let trail = disk.audit_trail()?;
+    let is_in_order = trail.audit_progress()?.copies.is_empty();
     let query = AuditSearchQuery {
         requests: anchors.iter().map(|anchor| anchor.turn).collect(),
-        segments: Some(segments_around(
-            &disk.audit_trail()?.segments,
-            oldest,
-            newest,
-        )),
+        segments: is_in_order.then(|| segments_around(&trail.segments, oldest, newest)),
         ..AuditSearchQuery::default()
     };
     let mut matcher = AuditRecordMatcher::new(disk, indexes, of_opening);
@@ -334,7 +333,6 @@ fn segments_around(
     let too_early = ends.clone().rfind(|&(number, last_ms)| {
         number < oldest.position.segment && last_ms + MAX_REQUEST_SPAN_MS < oldest.ms
     });
-    // The anchor may be a late copy, so its own time says nothing about the segments after it.
     let mut later = ends.filter(|&(number, _)| number >= newest.position.segment);
     let anchor_end_ms = later.next().map_or(0, |(_, last_ms)| last_ms);
     let late_enough = later.find(|&(_, last_ms)| last_ms > anchor_end_ms + MAX_REQUEST_SPAN_MS);

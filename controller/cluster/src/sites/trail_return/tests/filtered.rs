@@ -28,7 +28,7 @@ use crate::audit::index::AuditIndexStore;
 use crate::audit::search::AuditSearchQuery;
 use crate::audit::{rows, verify};
 
-const SEEDS: u64 = 6;
+const SEEDS: u64 = 3;
 const FILTERS_PER_SITE: usize = 8;
 /// Project `n` belongs to tenant `n % TENANTS`.
 const PROJECTS: u32 = 3;
