@@ -57,7 +57,7 @@ export const REFUSALS = {
   "use 1 to {0}": "应为 1 至 {0}",
   "the length of {0}": "{0} 的长度",
   "control characters are not allowed": "不能包含控制字符",
-  "{0} must be a date such as 2026-12-24": "{0}应为日期，如 2026-12-24",
+  "{0} must be a date such as 2026-12-24, not {1}": "{0}应为日期，如 2026-12-24，而不是 {1}",
   "{0} is not a time; use 1h, 7d, 2026-12-24 or 2026-12-24T09:30:00+08:00":
     "{0}不是有效的时间，请写作 1h、7d、2026-12-24 或 2026-12-24T09:30:00+08:00",
 

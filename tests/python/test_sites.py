@@ -63,6 +63,10 @@ class Together(Sites):
         def has_weights():
             return next(model["here"] for model in self.izar("models list", B)["models"] if model["name"] == "tiny")
 
+        def workers():
+            tiny = next(one for one in self.izar("models list", B)["deployments"] if one["name"] == "tiny")
+            return {worker["pid"] for worker in tiny["workers"]}
+
         self.izar(f"models import {ROOT}/tests/golden/llama --name tiny")
         self.assertIn("use a or b", self.fails("models deploy tiny --sites c"))
         self.change("models deploy tiny --sites a")
@@ -78,10 +82,12 @@ class Together(Sites):
         until(lambda: not self.izar("turns list --open")["turns"])
         self.settle()
         self.assertEqual(self.chat(B, headers=resume, **stream).status_code, 200)
-        numerics = self.chat(B, model="tiny").json()["system_fingerprint"]
+        old_workers = workers()
         self.change("models deploy tiny --cache-type f32")
-        until(lambda: self.chat(B, model="tiny").json().get("system_fingerprint", numerics) != numerics)
-        until(lambda: self.chat(B, headers=resume_later, **stream).status_code == 409)
+        # An old worker would answer, and its agent would keep those tokens.
+        until(lambda: not workers() & old_workers and self.chat(B, model="tiny").is_success)
+        refusal = self.chat(B, headers=resume_later, **stream)
+        self.assertEqual(refusal.status_code, 409, refusal.text)
         self.change("models undeploy tiny")
 
     def test_a_draft_model_crosses_the_link_and_outlives_its_removal_at_the_other_site(self):
