@@ -214,7 +214,7 @@ export const DETAILS = {
     "Leader 无法读取 {0} 条已保存的文本，如项目 {2} 的 {1}。请修复或恢复该租户的存储，或删除这些对话",
   "{0} audit records of earlier lives have not arrived from site {1}; keep its disks and backups":
     "还有 {0} 条以往各代的审计记录未从站点 {1} 传来。请保留该站点的磁盘和备份",
-  "{0} exceeded its quota on {1}, with {2} of {3} {4}": "{*0} 在 {1} 超出配额，已用 {2}，限额 {3}（{*4}）",
+  "{0} exceeded its quota {1} {2}, with {3} of {4} {5}": "{*0} 在 {2} 超出配额，已用 {3}，限额 {4}（{*5}）",
   "unless the quota was lowered, a site had spent a part that the other could not know of when it took over. See: izar usage":
     "如果配额没有调低过，则是一个站点接管时，另一站点已用掉一部分配额而未能同步",
   calls: "调用次数",

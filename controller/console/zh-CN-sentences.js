@@ -61,6 +61,8 @@ export const SENTENCES = {
   "there is no such silence; see izar alerts list": "该静默不存在",
   "project {0} has no word list": "项目 {0} 没有敏感词表",
   "there is no legal hold {0}": "法律保全 {0} 不存在",
+  "legal hold {0} has another reason, or keeps older records; choose another name, or set replace":
+    "法律保全 {0} 的原因不同，或保留了更早的记录。请换一个名称，或设置 replace",
   "project {0} has texts in the audit trail, which legal hold {1} keeps; release it first":
     "项目 {0} 的审计全文受法律保全 {1} 保护，请先解除保全",
   "there is no item {0}": "对象 {0} 不存在",

@@ -34,7 +34,7 @@ def bench(izar: str, records: int) -> dict[str, Any]:
 def main(earlier: str, current: str, records: int) -> None:
     rounds = [(bench(earlier, records), bench(current, records)) for _ in range(ROUNDS)]
     ratios = {
-        "export of the day / earlier export": [old["exported_per_s"] / new["day_exported_per_s"] for old, new in rounds],
+        "export of the day / earlier one": [old["exported_per_s"] / new["day_exported_per_s"] for old, new in rounds],
         "rows of the day / its records": [new["day_rows"]["ms"] / new["day_records"]["ms"] for _, new in rounds],
         "a page of records / earlier page": [
             new["search_project"]["ms"] / old["search_project"]["ms"] for old, new in rounds

@@ -18,7 +18,8 @@ def referral_with(text):
     """The scanned example, with text drawn on it. The reader finds the objects without their outdated index."""
     page = f"q 595.44 0 0 288 0 0 cm /image Do Q {text}"
     stream = f"/Length {len(page)}\n>>stream\n{page}\nendstream".encode()
-    file, count = re.subn(rb"/Length 47\s*>>stream.*?endstream", stream, (EXAMPLES / "referral.pdf").read_bytes(), flags=re.S)
+    scan = (EXAMPLES / "referral.pdf").read_bytes()
+    file, count = re.subn(rb"/Length 47\s*>>stream.*?endstream", stream, scan, flags=re.S)
     assert count == 1
     return file.replace(b"/ProcSet", b"/Font<</F<</Subtype/Type1/BaseFont/Helvetica>>>>/ProcSet")
 

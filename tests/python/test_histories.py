@@ -315,7 +315,8 @@ class Drill(Sites):
         bed.izar(f"tenants set default --storage {self.folder / 'storage'}")
         self.use()
         bed.izar("tenants erase default --yes")
-        for words in ("backup --to backups --keep 1", "tenants backup default --to backups", "objects adopt --lost --yes"):
+        backups = ("backup --to backups --keep 1", "tenants backup default --to backups")
+        for words in (*backups, "objects adopt --lost --yes"):
             with self.assertRaisesRegex(Failure, "copy for a drill"):
                 bed.izar(words)
         # Silence has no condition to wait for. Stopping also flushes the traces.

@@ -67,7 +67,7 @@ class BrokenConnections(LongAnswers):
             while len(self.prompts(prompt)) <= at:
                 reader.read(1)
             reader.stream.close()
-            until(lambda: self.aborts() > aborts)
+            until(lambda aborts=aborts: self.aborts() > aborts)
             self.wait_until_idle()
         tokens = ids(reader.text)
         self.assertEqual(tokens, expected(prompt, len(tokens)))
@@ -130,7 +130,7 @@ class Restarts(LongAnswers):
                     reader.read()
             for reader in readers:
                 reader.open((at + 1) % 3).read(5)
-            until(lambda: self.controllers()[at]["pid"] != pid)
+            until(lambda at=at, pid=pid: self.controllers()[at]["pid"] != pid)
             self.recover()
 
         for reader, prompt in zip(readers, prompts, strict=True):

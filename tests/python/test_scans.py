@@ -145,7 +145,8 @@ class Scans(Cluster):
         mixed, typed = add(client, store, pdf(TYPED, PICTURE)), add(client, store, ("typed.pdf", pdf(TYPED)[1]))
         herring, reindex = (1, "Lunch is herring", None), ("knowledge", "reindex", store.id)
         self.assertIn("needs a `vision_model`", self.run_izar(*reindex, "--ocr", status=1))
-        self.assertRaisesRegex(openai.BadRequestError, "`ocr`", add, client, store, pdf(TYPED), extra_body={"ocr": True})
+        with self.assertRaisesRegex(openai.BadRequestError, "`ocr`"):
+            add(client, store, pdf(TYPED), extra_body={"ocr": True})
         self.assertIn("cannot read images", self.run_izar(*reindex, "--vision-model", "echo", status=1))
 
         said = self.run_izar(*reindex, "--vision-model", "eyes")

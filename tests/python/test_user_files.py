@@ -68,7 +68,8 @@ class UserFiles(Cluster):
         self.assertIn("looks like GBK", misread.stderr)
         for encoding, options in (("gbk", ["--encoding", "gbk"]), ("utf-16", [])):
             file.write_bytes(typed.encode(encoding))
-            self.assertIn("line 2: separators", self.run_izar("filters", "set", "default", file, "--yes", *options).stderr)
+            done = self.run_izar("filters", "set", "default", file, "--yes", *options)
+            self.assertIn("line 2: separators", done.stderr)
             self.assertEqual(self.izar("filters show default")["text"], strict)
 
         transport = httpx.HTTPTransport(uds=str(self.config(0).with_name("admin.sock")))

@@ -165,7 +165,8 @@ class WholeRequests(Configured):
 
         store, by_words = self.store(), {"embedding_weight": 0, "text_weight": 1}
         filler = " " * 9000
-        self.assertGreater(score(f"a{filler}zzzz", hybrid_search=by_words), score(f"a{filler}b", hybrid_search=by_words))
+        rare, common = (score(f"a{filler}{end}", hybrid_search=by_words) for end in ("zzzz", "b"))
+        self.assertGreater(rare, common)
 
         alone = {text: score(text, reranker="cross") for text in ("a " * 600, "the " * 600)}
         worse, better = sorted(alone, key=alone.__getitem__)

@@ -46,7 +46,7 @@ UNSHOWN = (
 )
 # Strings that are not a sentence until they are put together, each with an example.
 PIECES = {
-    "{unit}_per_day: {used} / {limit}": "calls_per_day: 4 / 5; tokens_per_day: 80 / 100",
+    "{unit}_per_{period}: {used} / {limit}": "calls_per_day: 4 / 5; tokens_per_day: 80 / 100; tokens_per_month: 8 / 9",
     "model: there is no {name}; {registered}": "model: there is no x; registered: a, b",
     "registered: {}": "model: there is no x; registered: a",
     "no model is registered": "model: there is no x; no model is registered",

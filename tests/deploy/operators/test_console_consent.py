@@ -189,7 +189,9 @@ class Download(WithHub):
         expect(user.front.locator("input:invalid")).to_have_value("")
         user.submit("Check", {"Model": hubs.MODEL})
         # The page hears nothing of the download until it has been loaded again.
-        user.page.route("**/admin/v1/download", lambda call: call.abort() if call.request.method == "GET" else call.fallback())
+        user.page.route(
+            "**/admin/v1/download", lambda call: call.abort() if call.request.method == "GET" else call.fallback()
+        )
         user.submit("Deploy")
         user.page.keyboard.press("Escape")
         user.page.get_by_role("button", name="中文").click()

@@ -167,7 +167,7 @@ class English(Single):
         expect(asker.say("hello")).to_contain_text("unpaid")
         self.assert_sound(asker, "refused")
         user.press("Edit")
-        user.front.get_by_role("checkbox").check()
+        user.front.get_by_role("checkbox").first.check()
         self.assert_sound(user, "allow")
         user.submit("Allow")
         [provider] = self.admin("GET", "providers").json()
