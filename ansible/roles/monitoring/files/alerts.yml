@@ -308,7 +308,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "a quota in {{ if $labels.project }}project {{ $labels.project }}{{ else }}tenant {{ $labels.tenant }}{{ end }} is low or used up; see izar usage --quotas"
+          summary: "a quota in {{ with $labels.project }}project {{ . }}{{ else }}tenant {{ $labels.tenant }}{{ end }} is low or spent; see izar usage --quotas"
       - alert: IzarClocksApart
         expr: max by (cluster, site) (izar_clock_ahead_seconds) > 0.5
         for: 5m
