@@ -4,35 +4,36 @@
 //! long, the job is sent to another replica as soon as one is ready, and continues after the last token that has
 //! arrived. All choices are polled in rotation, so a fast one cannot starve the others.
 
+mod choice;
+mod failover;
 mod memory;
+mod metrics;
 mod planned_stop;
 mod takeover;
 mod waiting;
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::stream::{BoxStream, StreamExt};
 use izar_admin_types::TurnStage;
 use izar_admin_types::trace::TraceEventKind;
 use izar_cluster::agents::{JobEventStream, JobLostError};
-use izar_cluster::metrics::{Counter, Histogram};
-use izar_common::chat::{FinishReason, JobEvent, JobTask, TokenUsage, WorkerJob};
+use izar_common::chat::{FinishReason, JobEvent, JobTask, TokenUsage};
 use izar_common::draft::DraftTokenCounts;
-use izar_common::id::{NodeId, NumericsId, WorkerId};
-use izar_common::wire::Extensible;
+use izar_common::id::NumericsId;
 use izar_common::wire::faults::JOB_UNREAD_REASON;
 use izar_state::filter::FilterFindings;
 use izar_state::turns::TurnAnswerAuditDetails;
 use tokio::time::Instant;
 
+use self::choice::{ChoiceEvent, ChoiceEventSource, RunningChoice};
+use self::metrics::TokenMetricsRecorder;
 use super::client::ClientSink;
-use super::jobs::{JOB_RETRY_BACKOFF, build_job, crash_watch, resubmit, send_adapter_and_resubmit};
+use super::jobs::{crash_watch, send_adapter_and_resubmit};
 use super::outcome::{PendingTurnOutcome, TurnTotals};
 use super::record;
-use super::repeat::reads_first_answer;
 use super::reservation::QuotaReservationLapseDetector;
 use super::wait::AnswerTokenSource;
 use crate::InferenceService;
@@ -148,207 +149,6 @@ pub async fn pump_tokens(
             tick.as_mut()
                 .reset(pump.keep_alive_and_next_tick(client, silence_timeout));
         }
-    }
-}
-
-/// Records the token metrics of a turn: counts, time to first token, and inter-token latency.
-struct TokenMetricsRecorder {
-    inter_token_latency: Histogram,
-    completion_tokens: Counter,
-    /// Whether the first token of any choice has arrived.
-    has_first_token: bool,
-    /// The first token has arrived, but `TokenPump::handle_job_event` has not traced it for `izar explain` yet.
-    needs_first_token_trace: bool,
-    /// When the first job was sent. `None` once a token has arrived.
-    first_job_sent: Option<std::time::Instant>,
-}
-
-impl TokenMetricsRecorder {
-    fn new(
-        inference: &InferenceService,
-        request: &AdmittedRequest,
-        first_job_sent: Option<std::time::Instant>,
-    ) -> Self {
-        let deployment = request.model.deployment.as_str();
-        let tokens = &inference.metrics.tokens;
-        tokens
-            .with_labels(&["prompt", deployment])
-            .add(request.job_spec.prompt.len() as u64);
-        Self {
-            inter_token_latency: inference
-                .metrics
-                .between_tokens_seconds
-                .with_labels(&[deployment]),
-            completion_tokens: tokens.with_labels(&["completion", deployment]),
-            has_first_token: false,
-            needs_first_token_trace: false,
-            first_job_sent,
-        }
-    }
-
-    /// Counts the new tokens of an event. `total_tokens` is the total of its choice so far.
-    fn record_event(
-        &mut self,
-        inference: &InferenceService,
-        request: &AdmittedRequest,
-        choice: &mut RunningChoice<'_>,
-        total_tokens: u32,
-        now: Instant,
-    ) {
-        let vectors = choice.generation.vectors.len();
-        if total_tokens > choice.token_count || vectors > choice.vector_count {
-            choice.failed_workers.clear();
-            choice.is_stopped_by_plan = false;
-            if !self.has_first_token {
-                inference.metrics.record_first_token(
-                    request.model.deployment.as_str(),
-                    now - request.ctx.arrived_at,
-                    request.prompt_tokens(),
-                );
-                if let Some(sent) = self.first_job_sent.take() {
-                    inference
-                        .metrics
-                        .worker_first_token_seconds
-                        .observe(now.into_std() - sent);
-                }
-                self.has_first_token = true;
-                self.needs_first_token_trace = true;
-                if let Some(queue_permit) = &request.resources.queue_permit {
-                    queue_permit.record_first_token(now.into_std());
-                }
-            }
-            if choice.token_count > 0 {
-                self.inter_token_latency.observe(now - choice.last_event_at);
-            }
-            self.completion_tokens
-                .add(u64::from(total_tokens - choice.token_count));
-        }
-        choice.token_count = total_tokens;
-        choice.vector_count = vectors;
-        choice.last_event_at = now;
-        choice.last_progress_at = now;
-    }
-}
-
-/// One choice of a turn while it is generated.
-struct RunningChoice<'a> {
-    index: u32,
-    source: ChoiceEventSource<'a>,
-    generation: ChoiceGeneration,
-    /// Set if a word list applies to the answer.
-    word_filter: Option<AnswerWordFilter>,
-    answer_audit: AuditedAnswer,
-    /// When its last event arrived, or its job was submitted.
-    last_event_at: Instant,
-    /// The same, but its worker's reports of progress count too.
-    last_progress_at: Instant,
-    /// How often it has left a worker at which it had to wait.
-    moves_for_room: u32,
-    /// How many tokens or vectors of the answer have arrived.
-    token_count: u32,
-    vector_count: usize,
-    /// The numerics id of the worker that has computed the part that the client has, and computes the rest.
-    numerics: Option<NumericsId>,
-    /// The client has received a part of it in an earlier stream.
-    is_resumed: bool,
-    /// The agent of its newest job.
-    agent: Option<NodeId>,
-    /// That job had been stopped because nobody read it, so the next one is no failover.
-    was_stopped: bool,
-    /// Workers that have failed since the last token.
-    failed_workers: Vec<WorkerId>,
-    /// Planned work has stopped one of them.
-    is_stopped_by_plan: bool,
-    /// The workers that failed this choice's job although they were alive, with an error or without any output. Only
-    /// the first `MAX_JOB_ATTEMPTS` are kept.
-    failed_live_workers: Vec<WorkerId>,
-    /// The workers that have lacked its adapter, once for each time.
-    workers_lacking_adapter: Vec<WorkerId>,
-}
-
-/// Where a choice's events come from.
-enum ChoiceEventSource<'a> {
-    Worker(Box<JobEventStream>),
-    Cache(BoxStream<'static, JobEvent>),
-    /// Its job failed and is being sent to another worker.
-    Resubmitting(Pin<Box<dyn Future<Output = Result<Box<JobEventStream>, Error>> + Send + 'a>>),
-    Ended,
-}
-
-/// What happened to a choice.
-enum ChoiceEvent {
-    Job(Result<JobEvent, JobLostError>),
-    Resubmitted(Result<Box<JobEventStream>, Error>),
-}
-
-impl RunningChoice<'_> {
-    /// Sets the numerics id that computes the choice from now on. Returns whether that changes an answer that has
-    /// already begun, so that it may differ from one that was never interrupted.
-    fn switch_numerics(&mut self, numerics: Option<NumericsId>) -> bool {
-        let has_begun = self.is_resumed || self.token_count > 0 || self.vector_count > 0;
-        let is_inexact = has_begun && !NumericsId::continues_exactly(self.numerics, numerics);
-        self.numerics = if is_inexact {
-            Some(NumericsId::NOT_REPRODUCIBLE)
-        } else {
-            numerics
-        };
-        is_inexact
-    }
-
-    /// Polls for the next event. Each call creates a new future, which is fine because
-    /// `JobEventStream::next_or_progress` is cancellation-safe.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ChoiceEvent> {
-        match &mut self.source {
-            ChoiceEventSource::Worker(stream) => pin!(stream.next_or_progress())
-                .poll(cx)
-                .map(ChoiceEvent::Job),
-            ChoiceEventSource::Cache(events) => events.poll_next_unpin(cx).map(|event| {
-                let lost = || {
-                    JobLostError("the equal request that computed the answer has ended".to_owned())
-                };
-                ChoiceEvent::Job(event.ok_or_else(lost))
-            }),
-            ChoiceEventSource::Resubmitting(submission) => {
-                submission.as_mut().poll(cx).map(ChoiceEvent::Resubmitted)
-            }
-            ChoiceEventSource::Ended => Poll::Pending,
-        }
-    }
-
-    /// A choice that has no tokens yet may start on any replica, whatever its numerics.
-    fn required_numerics(&self, request: &AdmittedRequest) -> Option<NumericsId> {
-        let has_begun = !self.generation.tokens_from_workers().is_empty() || self.vector_count > 0;
-        self.numerics
-            .filter(|_| self.is_resumed || has_begun || request.must_repeat_exactly())
-    }
-
-    /// An external engine cannot start a grammar in its middle.
-    fn can_continue_in_new_job(&self, request: &AdmittedRequest) -> bool {
-        request.model.engine.external.is_none()
-            || request.job_spec.sampling.grammar.is_none()
-            || self.token_count == 0
-    }
-
-    fn is_running(&self) -> bool {
-        !matches!(self.source, ChoiceEventSource::Ended)
-    }
-
-    /// Returns a failure if the worker has been silent for too long.
-    fn silence_failure(&self, silence_timeout: Duration, now: Instant) -> Option<JobEvent> {
-        let ChoiceEventSource::Worker(stream) = &self.source else {
-            return None;
-        };
-        let reason = || {
-            format!(
-                "worker {} sent nothing for {} ms",
-                stream.worker,
-                silence_timeout.as_millis()
-            )
-        };
-        (self.last_progress_at + silence_timeout <= now).then(|| JobEvent::Failed {
-            reason: reason(),
-            retryable: true,
-        })
     }
 }
 
@@ -717,23 +517,6 @@ impl<'a> TokenPump<'a> {
         }
     }
 
-    /// Counts the tokens that a draft has proposed. The event brings no token, so the time since the last one keeps
-    /// running.
-    fn record_draft_counts(&mut self, index: usize, drafted: Extensible<DraftTokenCounts>) {
-        let deployment = self.request.model.deployment.as_str();
-        for (outcome, count) in [
-            ("accepted", drafted.accepted),
-            ("rejected", drafted.rejected),
-        ] {
-            let tokens = &self.inference.metrics.draft_tokens;
-            tokens.with_labels(&[outcome, deployment]).add(count.into());
-        }
-        self.running_turn.add_draft_tokens(*drafted);
-        self.choices[index]
-            .generation
-            .handle_event(JobEvent::Drafted(drafted));
-    }
-
     /// Ends a choice. Returns how the turn ended, if this was the last one.
     fn finish_choice(
         &mut self,
@@ -803,152 +586,6 @@ impl<'a> TokenPump<'a> {
             .end_choice(choice_index, ending)
             .err()
             .map(|_| PendingTurnOutcome::Cancelled)
-    }
-
-    /// Counts the prompt of a finished answer as hits and misses of the prefix cache, if workers computed it for this
-    /// request. An external engine may report nothing about an answer that the controller has cut.
-    fn record_prefix_cache_tokens(&self) {
-        let is_computed = self.request.job_spec.task.is_answer()
-            && !self.details.agents.is_empty()
-            && !self.is_answer_cache_hit()
-            && !reads_first_answer(self.request);
-        let has_count = |choice: &RunningChoice<'_>| choice.generation.cached_tokens().is_some();
-        let is_reported =
-            self.request.model.engine.external.is_none() || self.choices.iter().any(has_count);
-        if !is_computed || !is_reported {
-            return;
-        }
-
-        let deployment = self.request.model.deployment.as_str();
-        let usage = self.usage();
-        let missed_tokens = usage.prompt_tokens.saturating_sub(usage.cached_tokens);
-        for (result, count) in [("hit", usage.cached_tokens), ("miss", missed_tokens)] {
-            let tokens = &self.inference.metrics.prefix_cache_tokens;
-            tokens.with_labels(&[result, deployment]).add(count.into());
-        }
-    }
-
-    /// A choice that no new job can continue starts over, unless the client has seen a part of it.
-    fn restart_if_needed(
-        &mut self,
-        index: usize,
-        attempt: u32,
-        client: &mut ClientSink,
-    ) -> Result<(), Error> {
-        let request = self.request;
-        let choice = &mut self.choices[index];
-        if choice.can_continue_in_new_job(request) {
-            return Ok(());
-        }
-        if attempt > MAX_JOB_ATTEMPTS
-            || request.must_repeat_exactly()
-            || !client.try_discard_text(choice.index)
-        {
-            let reason =
-                "its engine failed, and cannot continue structured output or a forced tool call"
-                    .to_owned();
-            return Err(Error::Interrupted { reason });
-        }
-        choice.generation.restart(generation_settings(request));
-        choice.word_filter = AnswerWordFilter::for_delivery(&request.delivery);
-        choice.answer_audit = AuditedAnswer::new(&request.caller);
-        choice.token_count = 0;
-        self.pieces = StoredAnswerParts::default();
-        self.cache_writer = None;
-        Ok(())
-    }
-
-    /// Sends the job of a choice to another worker, to continue after the last token.
-    fn fail_over(&mut self, index: usize, attempt: u32, reason: &str) {
-        let inference = self.inference;
-        let request = self.request;
-        let choice = &mut self.choices[index];
-        if let ChoiceEventSource::Worker(stream) = &choice.source {
-            log::debug!(turn:% = request.ctx.turn_id, worker:% = stream.worker, reason; "moving a job to another worker");
-            self.running_turn
-                .record_worker_loss(choice.index, &stream.worker, reason);
-            choice.failed_workers.push(stream.worker.clone());
-        }
-        inference.metrics.redispatched_jobs.add(1);
-        if let Some(queue_permit) = &request.resources.queue_permit {
-            queue_permit.mark_failover();
-        }
-        let job = self.continuation_job(index, attempt);
-        let choice = &mut self.choices[index];
-        let failures = choice.generation.retries_without_progress() as usize;
-        let backoff = JOB_RETRY_BACKOFF[(failures - 1).min(JOB_RETRY_BACKOFF.len() - 1)];
-        choice.source = ChoiceEventSource::Resubmitting(Box::pin(resubmit(
-            inference,
-            request,
-            job,
-            choice.failed_workers.clone(),
-            backoff,
-        )));
-    }
-
-    /// The job for the rest of a choice.
-    fn continuation_job(&self, index: usize, attempt: u32) -> WorkerJob {
-        let inference = self.inference;
-        let request = self.request;
-        let choice = &self.choices[index];
-        let mut job = build_job(inference, request, choice.index, attempt);
-        job.delivered = choice.generation.tokens_from_workers().to_vec();
-        if let JobTask::Embed(inputs) = &mut job.task {
-            inputs.delivered = choice.vector_count as u32;
-        }
-        job.numerics = choice.required_numerics(request);
-        job
-    }
-
-    /// Continues a choice on its new worker. Fails the turn if there was none.
-    fn handle_resubmitted(
-        &mut self,
-        index: usize,
-        submitted: Result<Box<JobEventStream>, Error>,
-        client: &mut ClientSink,
-    ) -> Option<PendingTurnOutcome> {
-        let stream = match submitted {
-            Ok(stream) => stream,
-            Err(error) => {
-                let error = self.choices[index].explain_failure(error);
-                return Some(PendingTurnOutcome::Failed(error));
-            }
-        };
-        self.running_turn.record_placement(
-            self.choices[index].index,
-            &stream.agent,
-            &stream.worker,
-            stream.decision.as_ref(),
-        );
-        let choice = &mut self.choices[index];
-        if let Some(older) = choice.agent.replace(stream.agent.clone())
-            && older != stream.agent
-        {
-            let turn = self.request.ctx.turn_id;
-            (self.inference.agents).supersede_job(older, turn, choice.index);
-        }
-        // A job that only had to wait for its adapter has not moved.
-        let was_stopped = std::mem::take(&mut choice.was_stopped);
-        self.details.failovers += u32::from(stream.decision.is_some() && !was_stopped);
-        record_agent(&mut self.details, &stream);
-        if self.request.must_repeat_exactly()
-            && stream.numerics != self.request.delivery.cursor.numerics
-        {
-            return Some(PendingTurnOutcome::Failed(super::repeat::no_exact_replica()));
-        }
-        if self.choices[index].switch_numerics(stream.numerics) {
-            // No worker could continue or repeat such an answer exactly.
-            self.is_inexact = true;
-            self.cache_writer = None;
-            self.inference.metrics.inexact_moves.add(1);
-        }
-        client.set_numerics(self.numerics());
-        let choice = &mut self.choices[index];
-        // The time limit for silence starts again.
-        choice.last_event_at = Instant::now();
-        choice.last_progress_at = choice.last_event_at;
-        choice.source = ChoiceEventSource::Worker(stream);
-        None
     }
 }
 
