@@ -11,6 +11,7 @@ use izar_admin_types::audit::ChangeTargetKind;
 use izar_consensus::store::StoreReader;
 use izar_state::ApiKey;
 use izar_state::audit::{AuditEvent, AuditRecordFrame, AuditRecordLeadingFields};
+use memchr::memmem::Finder;
 
 use super::index::AuditIndexStore;
 use super::search::{self, AuditScanStart, AuditSearchQuery};
@@ -22,6 +23,7 @@ pub(super) struct AuditRecordMatcher<'a> {
     disk: &'a StoreReader,
     indexes: &'a AuditIndexStore,
     query: &'a AuditSearchQuery,
+    project_name: Option<Finder<'a>>,
     /// The project of each key that the configuration lacks. It is read when it is first needed.
     former_keys: Option<HashMap<String, String>>,
 }
@@ -36,6 +38,7 @@ impl<'a> AuditRecordMatcher<'a> {
             disk,
             indexes,
             query,
+            project_name: query.project.as_ref().map(Finder::new),
             former_keys: None,
         }
     }
@@ -49,7 +52,8 @@ impl<'a> AuditRecordMatcher<'a> {
         // These fields cost almost nothing to read.
         if let Some(leading) = AuditRecordLeadingFields::parse(frame.payload())
             && !(query.overlaps_period(leading.ms, leading.ms)
-                && is(&query.event, Some(leading.event)))
+                && is(&query.event, Some(leading.event))
+                && self.may_be_of_project(leading.event, frame.payload()))
         {
             return Ok(None);
         }
@@ -70,6 +74,12 @@ impl<'a> AuditRecordMatcher<'a> {
             fields.project = self.project_of_key(key)?.map(Cow::Owned);
         }
         Ok(fields)
+    }
+
+    /// Most records are openings and ends of turns. Those name their project, and a name has no escapes.
+    fn may_be_of_project(&self, event: &str, json: &[u8]) -> bool {
+        !matches!(event, "turn_opened" | "turn_closed")
+            || (self.project_name.as_ref()).is_none_or(|name| name.find(json).is_some())
     }
 
     fn matches_fields(&self, fields: &AuditSearchFields<'_>) -> bool {
