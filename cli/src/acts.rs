@@ -42,8 +42,7 @@ pub async fn list(
     let mut next = Some(AuditTrailPosition::END);
     while let Some(before) = next.filter(|_| acts.len() <= limit) {
         let page: AdminActPage = globals
-            .admin()
-            .get(&globals.listing_path(&format!("/v1/acts?before={before}{filter}")))
+            .get_listing(&format!("/v1/acts?before={before}{filter}"))
             .await?;
         acts.extend(page.acts);
         next = page.next;

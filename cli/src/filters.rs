@@ -95,17 +95,11 @@ pub async fn run(command: WordFiltersCommand, globals: &GlobalArgs) -> anyhow::R
             })
         }
         WordFiltersCommand::List => {
-            let all: WordListSummaries = globals
-                .admin()
-                .get(&globals.listing_path("/v1/filters"))
-                .await?;
+            let all: WordListSummaries = globals.get_listing("/v1/filters").await?;
             show::print(globals.json, &all, |all| format_word_lists(&all.filters))
         }
         WordFiltersCommand::Show { project } => {
-            let filter: ProjectWordList = globals
-                .admin()
-                .get(&globals.listing_path(&path(&project)))
-                .await?;
+            let filter: ProjectWordList = globals.get_listing(&path(&project)).await?;
             show::print(globals.json, &filter, |filter| filter.text.to_string())
         }
         WordFiltersCommand::Remove { project, consent } => {

@@ -2,9 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use clap::{Arg, ArgMatches, Args, Command, ValueHint};
-use izar_client::admin::{self, AdminClient};
+use izar_client::admin::{self, AdminClient, ControllerUnavailable};
 use izar_config::system_ca;
+use serde::de::DeserializeOwned;
 
 use izar_dev::discovery;
 
@@ -64,6 +66,20 @@ impl GlobalArgs {
         };
         self.key = last("admin_key").cloned();
         self.ca = last("admin_ca").map(PathBuf::from);
+    }
+
+    /// Reads a listing that takes `--stale`.
+    pub async fn get_listing<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+        let listing = self.admin().get::<T>(&self.listing_path(path)).await;
+        listing.map_err(|error| self.suggest_stale(error))
+    }
+
+    /// Adds a hint to the error of a call to a [`Self::listing_path`], if `--stale` would help.
+    pub fn suggest_stale(&self, error: anyhow::Error) -> anyhow::Error {
+        if self.stale || !error.is::<ControllerUnavailable>() {
+            return error;
+        }
+        anyhow!("{error}; --stale shows what this node knows")
     }
 
     /// Adds `stale=true` to the path of a listing, if `--stale` was given.

@@ -73,10 +73,7 @@ pub async fn run(command: GuardsCommand, globals: &GlobalArgs) -> anyhow::Result
             })
         }
         GuardsCommand::List => {
-            let all: GuardListing = globals
-                .admin()
-                .get(&globals.listing_path("/v1/guards"))
-                .await?;
+            let all: GuardListing = globals.get_listing("/v1/guards").await?;
             show::print(globals.json, &all, |all| {
                 let services = Some(all.services.join(", ")).filter(|names| !names.is_empty());
                 format!(

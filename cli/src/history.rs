@@ -88,7 +88,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     filter.check_period()?;
     let path = format!("/v1/history?steps={steps}{}", filter.query_parameters());
-    let report: TrafficReport = globals.admin().get(&globals.listing_path(&path)).await?;
+    let report: TrafficReport = globals.get_listing(&path).await?;
     if !report.is_complete {
         eprintln!(
             "warning: some requests are missing, because this controller is still reading the audit trail, or lacks a part of it"

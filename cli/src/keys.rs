@@ -207,9 +207,7 @@ pub async fn run(command: KeysCommand, globals: &GlobalArgs) -> anyhow::Result<(
         }
         KeysCommand::List => show::print(
             globals.json,
-            &admin
-                .get::<ApiKeyList>(&globals.listing_path("/v1/keys"))
-                .await?,
+            &globals.get_listing::<ApiKeyList>("/v1/keys").await?,
             |all| format_keys(&all.keys),
         ),
         KeysCommand::Revoke { id, .. } => {

@@ -81,6 +81,9 @@ enum KnowledgeCommand {
         /// Replace the document that has the same path and exactly the attributes of --set; for a folder, also list the documents whose files are gone
         #[arg(long)]
         replace: bool,
+        /// With --json, also put the documents whose files are gone into the array, marked with `file_is_gone`
+        #[arg(long, requires = "replace")]
+        list_gone: bool,
         /// Erase these files after this time, such as 90d [default: never]
         #[arg(long, value_name = "DURATION", value_parser = duration::parse_seconds)]
         expires_after: Option<u32>,
@@ -282,6 +285,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
             files,
             attributes,
             replace,
+            list_gone,
             expires_after,
             ocr,
             consent,
@@ -291,6 +295,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
                 replace_by_name: replace.then_some(consent),
                 lifetime_s: expires_after.map(u64::from),
                 forces_ocr: ocr,
+                lists_gone: list_gone,
             };
             let store = find_store_id(&api, &name).await?;
             if let Some(seconds) = options.lifetime_s {
@@ -315,6 +320,7 @@ async fn execute(args: KnowledgeArgs, globals: &crate::GlobalArgs) -> anyhow::Re
                 replace_by_name: None,
                 lifetime_s: None,
                 forces_ocr: false,
+                lists_gone: false,
             };
             let old = list::find_one_document(&api, &store, &document).await?;
             let files = vec![folders::LocalFile::replacing(&file, old)];

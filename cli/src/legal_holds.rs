@@ -69,8 +69,7 @@ pub async fn place(args: PlaceHoldArgs, globals: &GlobalArgs) -> anyhow::Result<
 }
 
 pub async fn list(globals: &GlobalArgs) -> anyhow::Result<()> {
-    let path = globals.listing_path("/v1/audit/holds");
-    let all: LegalHoldList = globals.admin().get(&path).await?;
+    let all: LegalHoldList = globals.get_listing("/v1/audit/holds").await?;
     show::print(globals.json, &all, |all| format_holds(&all.holds))
 }
 

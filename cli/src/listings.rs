@@ -364,7 +364,7 @@ pub async fn run_turns(command: TurnsCommand, globals: &GlobalArgs) -> anyhow::R
         filter.query_parameters()
     );
     path.extend(min_duration.map(|ms| format!("&min_duration_ms={ms}")));
-    let turns: TurnList = globals.admin().get(&globals.listing_path(&path)).await?;
+    let turns: TurnList = globals.get_listing(&path).await?;
     if let Some(ms) = turns.searched_since_ms {
         let time = calendar::format_time(ms + 999);
         eprintln!("warning: the search ran out of time; for older requests, add --until {time}");

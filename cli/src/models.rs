@@ -231,14 +231,14 @@ pub async fn run(command: ModelsCommand, globals: &GlobalArgs) -> anyhow::Result
             })
         }
         ModelsCommand::Remove { model, consent } => removal::remove(&model, consent, globals).await,
-        ModelsCommand::List => list(&admin, globals).await,
+        ModelsCommand::List => list(globals).await,
         ModelsCommand::Inspect { path } => inspect(&admin, path, globals.json).await,
     }
 }
 
-async fn list(admin: &AdminClient, globals: &GlobalArgs) -> anyhow::Result<()> {
-    let models: ModelList = admin.get(&globals.listing_path("/v1/models")).await?;
-    let deployments: DeploymentList = admin.get(&globals.listing_path("/v1/deployments")).await?;
+async fn list(globals: &GlobalArgs) -> anyhow::Result<()> {
+    let models: ModelList = globals.get_listing("/v1/models").await?;
+    let deployments: DeploymentList = globals.get_listing("/v1/deployments").await?;
     if globals.json {
         let both = json!({ "models": models.models, "deployments": deployments.deployments });
         return show::print(true, &both, |_| String::new());

@@ -96,8 +96,7 @@ pub async fn run(command: PkiCommand, globals: &GlobalArgs) -> anyhow::Result<()
         PkiCommand::Revoked => show::print(
             as_json,
             &globals
-                .admin()
-                .get::<RevokedCertificates>(&globals.listing_path("/v1/revocations"))
+                .get_listing::<RevokedCertificates>("/v1/revocations")
                 .await?,
             format_revocations,
         ),

@@ -52,12 +52,7 @@ pub async fn run(command: Option<ProvidersCommand>, globals: &GlobalArgs) -> any
         )
     };
     let providers: Vec<ProviderView> = match command.unwrap_or(ProvidersCommand::List) {
-        ProvidersCommand::List => {
-            globals
-                .admin()
-                .get(&globals.listing_path("/v1/providers"))
-                .await?
-        }
+        ProvidersCommand::List => globals.get_listing("/v1/providers").await?,
         ProvidersCommand::Test { provider } => {
             return model_test::run(provider.as_deref(), globals).await;
         }

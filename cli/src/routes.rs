@@ -58,10 +58,7 @@ pub async fn run(command: Option<RoutesCommand>, globals: &GlobalArgs) -> anyhow
     let path = |name: &str| format!("/v1/routes/{}", percent_encode(name));
     let (route, outcome) = match command.unwrap_or(RoutesCommand::List) {
         RoutesCommand::List => {
-            let routes: Vec<RouteView> = globals
-                .admin()
-                .get(&globals.listing_path("/v1/routes"))
-                .await?;
+            let routes: Vec<RouteView> = globals.get_listing("/v1/routes").await?;
             return show::print(globals.json, &routes, |routes| format_routes(routes));
         }
         RoutesCommand::Remove { name, consent } => {

@@ -270,10 +270,7 @@ pub async fn run_tenants(command: TenantsCommand, globals: &GlobalArgs) -> anyho
         }
         TenantsCommand::Remove { name } => remove("tenant", &name, globals).await,
         TenantsCommand::List => {
-            let tenants: TenantList = globals
-                .admin()
-                .get(&globals.listing_path("/v1/tenants"))
-                .await?;
+            let tenants: TenantList = globals.get_listing("/v1/tenants").await?;
             show::print(globals.json, &tenants, |list| table(&list.tenants))
         }
     }
@@ -470,10 +467,7 @@ pub async fn run_projects(command: ProjectsCommand, globals: &GlobalArgs) -> any
         ProjectsCommand::Restore(args) => project_restore::run(args, globals).await,
         ProjectsCommand::Remove { name } => remove("project", &name, globals).await,
         ProjectsCommand::List => {
-            let projects: ProjectList = globals
-                .admin()
-                .get(&globals.listing_path("/v1/projects"))
-                .await?;
+            let projects: ProjectList = globals.get_listing("/v1/projects").await?;
             let rows = |projects: &ProjectList| {
                 projects
                     .projects

@@ -101,10 +101,7 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
         ("to", to),
         ("by", by),
     ]);
-    let admin = globals.admin();
-    let mut report: UsageReport = admin
-        .get(&globals.listing_path(&format!("/v1/usage?{query}")))
-        .await?;
+    let mut report: UsageReport = globals.get_listing(&format!("/v1/usage?{query}")).await?;
     let usage = &mut report.usage;
     if let Some(tenant) = &args.tenant {
         if let Some(project) = &args.project
@@ -148,7 +145,7 @@ pub async fn run_usage(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<
         });
     }
 
-    let ApiKeyList { keys, .. } = admin.get(&globals.listing_path("/v1/keys")).await?;
+    let ApiKeyList { keys, .. } = globals.get_listing("/v1/keys").await?;
     show::write(&bill::format_csv(&report, args.monthly, &keys)?)
 }
 
@@ -164,20 +161,14 @@ async fn show_quotas(args: UsageArgs, globals: &GlobalArgs) -> anyhow::Result<()
         "PERIOD",
         "TENANT",
     ];
-    let mut quota_list: QuotaList = globals
-        .admin()
-        .get(&globals.listing_path("/v1/quotas"))
-        .await?;
+    let mut quota_list: QuotaList = globals.get_listing("/v1/quotas").await?;
     for (kind, name) in [("project", &args.project), ("tenant", &args.tenant)] {
         require_known(kind, name.as_deref(), globals).await?;
     }
     let mut tenant = args.tenant;
     if let Some(project) = &args.project {
         // Its tenant's budget applies to it, too.
-        let ProjectList { projects } = globals
-            .admin()
-            .get(&globals.listing_path("/v1/projects"))
-            .await?;
+        let ProjectList { projects } = globals.get_listing("/v1/projects").await?;
         let mut all = projects.into_iter().map(|view| view.settings);
         let owner = all
             .find(|one| one.id.as_str() == project)
@@ -219,10 +210,10 @@ pub async fn run_contexts(
         |project: &str, query| format!("/v1/projects/{}/contexts?{query}", percent_encode(project));
     match command {
         ConversationsCommand::List { project, after } => {
-            let path = globals.listing_path(&path(&project, query_string(&[("after", after)])));
+            let path = path(&project, query_string(&[("after", after)]));
             show::print(
                 globals.json,
-                &globals.admin().get(&path).await?,
+                &globals.get_listing(&path).await?,
                 format_context_page,
             )
         }

@@ -76,7 +76,7 @@ async function open(settings) {
       return session.allowsChanges;
     },
     may: (role) => state.allowsChanges && caller.roles.includes(role),
-    toggleChanges, notify, redraw, refresh, visit, reopen: navigate,
+    toggleChanges, notify, fail, redraw, refresh, visit, reopen: navigate,
   };
   const groups = menu(caller);
   const [header, banners, fixed, live] = [h("header"), h("div", { role: "status" }), h("div"), h("div", { id: "live" })];
@@ -86,6 +86,7 @@ async function open(settings) {
   search.oninput = () => filter(search.value);
   let [timer, round, entry, page] = [null, 0, null, null];
   let isMenuOpen = false;
+  let shownFailure = null;
 
   function redraw() {
     document.title = `${state.site?.firing > 0 ? `(${state.site.firing}) ` : ""}${page.title ?? entry.title} · Izar`;
@@ -154,6 +155,11 @@ async function open(settings) {
     notice.replaceChildren(h("div", { class: isError ? "notice bad" : "notice" }, h("span", null, text), close));
   }
 
+  function fail(error) {
+    notify(told(error), true);
+    shownFailure = notice.firstChild;
+  }
+
   function expire() {
     window.onhashchange = null;
     round += 1;
@@ -188,6 +194,9 @@ async function open(settings) {
 
   const heading = h("div", { class: "row title" }, h("div", null, trail, title, about), search);
   const main = h("main", null, banners, heading, notice, fixed, live);
+  // A failure must not seem to be the next action's, so it goes before that runs. Enter in a form also clicks its button.
+  main.addEventListener("click", ({ target }) => target.closest("button") && shownFailure?.remove(), true);
+  main.addEventListener("drop", () => shownFailure?.remove(), true);
   document.body.replaceChildren(header, h("div", { class: "frame" }, nav, main));
   window.onhashchange = navigate;
   session.onExpired = expire;

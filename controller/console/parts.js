@@ -134,7 +134,7 @@ export function matching(state, rows, words) {
  */
 export function action(state, label, act, attributes) {
   const run = async () => act();
-  return button(label, () => run().catch((error) => state.notify(told(error), true)), attributes);
+  return button(label, () => run().catch(state.fail), attributes);
 }
 
 /**

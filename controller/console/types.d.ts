@@ -26,6 +26,8 @@ interface State {
   toggleChanges(): void;
   /** Shows the result of an action until the next one, or the next page. */
   notify(text: Child, isError?: boolean): void;
+  /** Shows why an action failed, until the next action begins. Unlike a warning, it is outdated by then. */
+  fail(error: unknown): void;
   redraw(): void;
   refresh(): Promise<void>;
   /** Opens another page at once, so that a notice can follow. */

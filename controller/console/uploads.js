@@ -2,7 +2,7 @@
 // Adds dropped or chosen files to a knowledge base, one after the other.
 
 import { Refusal, endpoint, ordered, refusal, requireChanges, session, withinRate } from "./api.js";
-import { confirm, h, told } from "./dom.js";
+import { confirm, h } from "./dom.js";
 import { filePicker, flag, text } from "./forms.js";
 import { failure, listing, muted } from "./parts.js";
 import { size, t } from "./text.js";
@@ -65,7 +65,7 @@ export function uploads(state, store, known, ended) {
     try {
       requireChanges();
     } catch (error) {
-      return state.notify(told(error), true);
+      return state.fail(error);
     }
     if (!label.input.reportValidity()) return;
     all.forEach((upload) => upload.error && all.delete(upload));
@@ -87,7 +87,7 @@ export function uploads(state, store, known, ended) {
       const [old, ...others] = namesakes(file);
       const attributes = Object.entries(old.attributes).map((pair) => pair.join("="));
       // A replacement takes the old document's attributes, which may name another patient.
-      const isLikelyMeant = Boolean(key) || attributes.length === 0;
+      const isLikelyMeant = attributes.length === (key ? 1 : 0);
       const name = attributes.length > 0 ? `${file.name} (${attributes.join(", ")})` : file.name;
       return { file, old, box: others.length === 0 && flag(t("Replace {0}", name), isLikelyMeant) };
     });

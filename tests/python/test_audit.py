@@ -159,8 +159,12 @@ class Records(Audited):
             ("--since 1h --until 2h", "ends before it begins"),
             ("--since 2027-13", "2027-13"),
         ):
-            for command in (f"export --to {self.folder}/refused", "search"):
+            for command in (f"export --to {self.folder}/refused/day", "search"):
                 self.assertIn(error, self.fails(f"audit {command} {options}"))
+            self.assertFalse((self.folder / "refused").exists())
+        (self.folder / "prepared").mkdir()
+        self.fails(f"audit export --to {self.folder}/prepared --project nowhere")
+        self.assertTrue((self.folder / "prepared").exists())
 
         folder, file = self.export(), self.folder / "audit.pub"
         self.assertIn("--key", self.fails(f"audit verify {folder}"))

@@ -292,6 +292,16 @@ class Losses(Site):
     def test_models_undeploy(self):
         self.check_dependents("models undeploy {}")
 
+    def test_models_undeploy__names_bases_without_searchable_documents(self):
+        name = self.new_name("vectors")
+        self.izar(f"models deploy echo --name {name} --wait")
+        empty = self.api.vector_stores.create(extra_body={"model": name}).id
+        withdrawn = self.base_with_document(name)
+        self.script(f"knowledge withdraw {withdrawn} a.txt")
+        said = self.script(f"models undeploy {name}", 1)
+        self.assertEqual([base in said for base in (empty, withdrawn)], [True, True], said)
+        self.script(f"models undeploy {name} --yes")
+
     def test_models_deploy(self):
         self.izar("models import --echo --name successor --first-ms 1")
         self.check_dependents("models deploy successor --name {}")

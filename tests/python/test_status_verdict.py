@@ -43,6 +43,16 @@ class Verdict(Cluster):
                 self.wait_for("Critical: 1 of 3 controllers, .*; no leader; controllers unreachable: c2, c3")
         self.wait_for(HEALTHY)
 
+    def test_without_a_quorum_only_commands_that_can_use_stale_suggest_it(self):
+        _, second, third = self.controllers()
+        with self.paused(second), self.paused(third):
+            self.wait_for("Critical: 1 of 3 controllers, .*; no leader")
+            for listing in ("keys list", f"audit export --to {self.folder}/export"):
+                self.assertIn("--stale", self.fails(listing))
+                self.izar(f"{listing} --stale")
+            self.assertNotIn("--stale", self.fails("models undeploy echo"))
+        self.wait_for(HEALTHY)
+
     def test_a_lost_agent_and_its_model_are_named(self):
         agent = next(one for one in json.loads(self.file.read_text())["processes"] if one["role"] == "agent")
         with self.paused(agent):

@@ -50,6 +50,11 @@ pub struct RemoteAdminClient {
     connection: Arc<OnceLock<RemoteAdminConnection>>,
 }
 
+/// The controller cannot answer now, usually because it has no quorum.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ControllerUnavailable(String);
+
 /// A checked address, and the client that keeps connections to it.
 struct RemoteAdminConnection {
     endpoint: ServerEndpoint,
@@ -184,7 +189,6 @@ impl AdminClient {
         body: RequestBody,
         timeout: Duration,
     ) -> anyhow::Result<T> {
-        let is_get = method == Method::GET;
         let unknown_route = format!("there is no {method} /");
         let (status, bytes) = with_timeout(timeout, self.send_and_read(method, path, body)).await?;
         if status == StatusCode::NOT_FOUND {
@@ -199,12 +203,7 @@ impl AdminClient {
             bail!(message);
         }
         if !status.is_success() {
-            let hint = if status == StatusCode::SERVICE_UNAVAILABLE && is_get {
-                "; --stale shows what this node knows"
-            } else {
-                ""
-            };
-            bail!("{}{hint}", error_message(status.as_u16(), &bytes));
+            return Err(refusal(status, &bytes));
         }
         serde_json::from_slice(&bytes)
             .with_context(|| format!("parse the controller's answer to {path}"))
@@ -219,10 +218,7 @@ impl AdminClient {
         .await?;
         let status = response.status();
         if !status.is_success() {
-            bail!(
-                "{}",
-                error_message(status.as_u16(), &read_body(response).await?)
-            );
+            return Err(refusal(status, &read_body(response).await?));
         }
         Ok(response.into_body())
     }
@@ -333,6 +329,15 @@ async fn with_timeout<T>(
 async fn read_body(response: Response<ResponseBody>) -> anyhow::Result<Bytes> {
     let body = izar_http::read_body(response.into_body(), MAX_ADMIN_RESPONSE_BYTES).await;
     body.map_err(|error| anyhow!("read the controller's answer: {error}"))
+}
+
+fn refusal(status: StatusCode, body: &[u8]) -> anyhow::Error {
+    let message = error_message(status.as_u16(), body);
+    if status == StatusCode::SERVICE_UNAVAILABLE {
+        ControllerUnavailable(message).into()
+    } else {
+        anyhow::Error::msg(message)
+    }
 }
 
 /// The message of an error response.

@@ -35,7 +35,20 @@ pub struct AuditExportArgs {
     cef: bool,
 }
 
-pub async fn run(
+pub async fn run(args: AuditExportArgs, globals: &GlobalArgs) -> anyhow::Result<()> {
+    let missing = args.to.ancestors().take_while(|folder| !folder.exists());
+    let new_folders: Vec<PathBuf> = missing.map(Path::to_path_buf).collect();
+    let result = write_export(args, globals).await;
+    if result.is_err() {
+        for folder in new_folders {
+            // This fails for a folder with a partial export, which the error names.
+            let _ = std::fs::remove_dir(folder);
+        }
+    }
+    result
+}
+
+async fn write_export(
     AuditExportArgs { to, scope, cef }: AuditExportArgs,
     globals: &GlobalArgs,
 ) -> anyhow::Result<()> {
@@ -53,7 +66,9 @@ pub async fn run(
 
     let parameters = scope.query_parameters();
     let path = globals.listing_path(&format!("/v1/audit/export?{parameters}"));
-    let body = globals.admin().download(&path).await?.into_data_stream();
+    let download = globals.admin().download(&path).await;
+    let download = download.map_err(|error| globals.suggest_stale(error))?;
+    let body = download.into_data_stream();
     let stream = SyncIoBridge::new(StreamReader::new(body.map_err(std::io::Error::other)));
     let receive = move || {
         export::receive(

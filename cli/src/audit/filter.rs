@@ -165,10 +165,11 @@ impl AuditFilterArgs {
         ]);
         let scope = self.scope.query_parameters();
         let path = globals.listing_path(&format!("{}?{scope}{fields}{paging}", P::PATH));
-        match &self.user {
+        let page: anyhow::Result<P> = match &self.user {
             Some(user) => globals.admin().post(&path, &json!({"user": user})).await,
             None => globals.admin().get(&path).await,
-        }
+        };
+        page.map_err(|error| globals.suggest_stale(error))
     }
 }
 

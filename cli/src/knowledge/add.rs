@@ -30,6 +30,8 @@ pub struct AddDocumentSettings {
     pub replace_by_name: Option<ConsentArgs>,
     pub lifetime_s: Option<u64>,
     pub forces_ocr: bool,
+    /// Whether JSON also has the documents whose files are gone.
+    pub lists_gone: bool,
 }
 
 /// Adds files to one knowledge base.
@@ -51,7 +53,7 @@ pub async fn run(
     as_json: bool,
 ) -> anyhow::Result<()> {
     let documents_path = format!("/v1/vector_stores/{store_id}/files");
-    let mut without_file = Vec::new();
+    let mut without_file: Vec<Value> = Vec::new();
     if let Some(consent) = settings.replace_by_name {
         let finder = ReplacementFinder {
             api,
@@ -89,6 +91,12 @@ pub async fn run(
             }
         }
     }
+    if uploader.settings.lists_gone {
+        for document in &mut without_file {
+            document["file_is_gone"] = true.into();
+            output.push(document)?;
+        }
+    }
     output.finish()?;
     print_documents_without_file(&without_file, as_json);
     ensure!(
@@ -121,7 +129,7 @@ impl DocumentUploader<'_> {
             document["attributes"] == self.settings.attributes && document["status"] != "failed"
         });
         let document = self.upload(name, &content, None).await?;
-        if self.settings.replace_by_name.is_some() && !file.is_from_folder {
+        if self.settings.replace_by_name.is_some() && file.given_folder.is_none() {
             eprintln!(
                 "izar: note: {display_name} has replaced nothing, because no document had its name; an earlier version under another name is still found"
             );
@@ -280,15 +288,16 @@ impl DocumentUploader<'_> {
 }
 
 /// With JSON, the list goes to standard error, because scripts take each element of the array for a file of theirs.
-fn print_documents_without_file(descriptions: &[String], as_json: bool) {
-    for description in descriptions {
+/// Only `--list-gone` adds it to the array.
+fn print_documents_without_file(documents: &[Value], as_json: bool) {
+    for description in documents.iter().map(list::describe) {
         if as_json {
             eprintln!("file is gone: {description}");
         } else {
             println!("file is gone: {description}");
         }
     }
-    if !descriptions.is_empty() {
+    if !documents.is_empty() {
         eprintln!(
             "izar: note: searches still find the documents whose files are gone; withdraw or remove them, unless they came from another folder"
         );

@@ -16,10 +16,7 @@ pub struct ModelDependents(KnowledgeBaseList);
 
 impl ModelDependents {
     pub async fn read(admin: &AdminClient) -> anyhow::Result<Self> {
-        let mut list: KnowledgeBaseList = admin.get("/v1/knowledge").await?;
-        // An empty base takes any model.
-        list.bases.retain(|base| base.documents > 0);
-        Ok(Self(list))
+        Ok(Self(admin.get("/v1/knowledge").await?))
     }
 
     pub fn is_empty(&self) -> bool {

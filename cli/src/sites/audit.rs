@@ -58,8 +58,7 @@ pub async fn run(args: SitesAuditArgs, globals: &GlobalArgs) -> anyhow::Result<(
     let mut next = Some(0);
     while let Some(from) = next {
         let page: SiteAuditSegmentPage = globals
-            .admin()
-            .get(&globals.listing_path(&format!("/v1/sites/audit?from={from}")))
+            .get_listing(&format!("/v1/sites/audit?from={from}"))
             .await?;
         next = page.next;
         missing = page.missing;
