@@ -68,20 +68,6 @@ class Folders(Life):
         self.add("--replace", "--yes")
         self.assertEqual(self.stored(), [("a.txt", "new"), ("fees.txt", "fee 2"), ("retail/fees.txt", "fee 3")])
 
-    def test_another_folder_replaces_nothing_until_somebody_agrees(self):
-        for patient, allergy in (("ann", "penicillin"), ("bob", "latex")):
-            self.save({f"{patient}/form.txt": "blank", f"{patient}/letter.txt": allergy, f"{patient}/lab.txt": patient})
-        self.save({"rules/a.txt": "a", "rules/b.txt": "b"})
-        for folder in ("ann", "rules"):
-            self.add(below=folder)
-        before = self.stored()
-        # The unchanged files of one folder say nothing about another.
-        for folders in ((), (self.drive / "rules",)):
-            said = self.add(*folders, "--replace", below="bob", status=1)
-            self.assertRegex(said, r"(?s)--yes.*another folder.*letter.txt \(file-\w+\) with \S+bob/letter.txt")
-        self.assertEqual(self.stored(), before)
-        self.assertEqual(self.add("--replace", "--yes", below="bob").count("replaced "), 2)
-
     def test_a_script_keeps_a_labelled_folder_current(self):
         self.save({"fees.txt": "fee 1", "old.txt": "fee 2"})
         self.add("--set", "source=fees")

@@ -129,7 +129,7 @@ impl DocumentUploader<'_> {
             document["attributes"] == self.settings.attributes && document["status"] != "failed"
         });
         let document = self.upload(name, &content, None).await?;
-        if self.settings.replace_by_name.is_some() && file.given_folder.is_none() {
+        if self.settings.replace_by_name.is_some() && !file.is_from_folder {
             eprintln!(
                 "izar: note: {display_name} has replaced nothing, because no document had its name; an earlier version under another name is still found"
             );

@@ -14,8 +14,7 @@ pub struct LocalFile {
     pub path: PathBuf,
     /// The name of its document: its path below the folder that was given, with `/`.
     pub name: String,
-    /// The folder that was given, unless the file itself was.
-    pub given_folder: Option<PathBuf>,
+    pub is_from_folder: bool,
     /// The document that it is a version of.
     pub replaces: Option<Value>,
     /// Its absolute path, written like `name`.
@@ -43,16 +42,16 @@ impl LocalFile {
     fn single(path: &Path) -> Self {
         let name = Path::new(path.file_name().unwrap_or_default());
         let folder = Path::new(".").join(path).with_file_name("");
-        Self::new(path.to_owned(), &folder, name)
+        Self::new(path.to_owned(), &folder, name, false)
     }
 
-    fn new(path: PathBuf, folder: &Path, below: &Path) -> Self {
+    fn new(path: PathBuf, folder: &Path, below: &Path, is_from_folder: bool) -> Self {
         // If the folder is missing, reading the file says so.
         let folder = folder.canonicalize().unwrap_or_default();
         Self {
             path,
             name: document_name(below),
-            given_folder: None,
+            is_from_folder,
             replaces: None,
             full_name: document_name(&folder.join(below)),
         }
@@ -76,10 +75,7 @@ pub fn expand(paths: &[PathBuf]) -> anyhow::Result<Vec<LocalFile>> {
         );
         for file in found {
             let below = file.strip_prefix(path)?.to_owned();
-            files.push(LocalFile {
-                given_folder: Some(path.clone()),
-                ..LocalFile::new(file, path, &below)
-            });
+            files.push(LocalFile::new(file, path, &below, true));
         }
     }
     Ok(files)

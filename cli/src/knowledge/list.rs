@@ -8,9 +8,6 @@ use super::read;
 use crate::api::{ApiErrorResponse, InferenceApiClient, json_table, json_text};
 use crate::{consent, printable, show};
 
-/// How many files a message names.
-const MAX_FILES_IN_MESSAGE: usize = 100;
-
 const DOCUMENT_TABLE_COLUMNS: [(&str, &str); 4] = [
     ("FILE", "/filename"),
     ("ID", "/id"),
@@ -121,16 +118,6 @@ pub fn describe(document: &Value) -> String {
         .collect();
     let [name, id] = ["filename", "id"].map(|field| json_text(&document[field]));
     printable::line(&format!("{name} ({id}{attributes})"))
-}
-
-/// Names files in a message, and counts those that do not fit.
-pub fn join_limited<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
-    let count = names.len();
-    let mut listed = Vec::from_iter(names.take(MAX_FILES_IN_MESSAGE).cloned());
-    if count > listed.len() {
-        listed.push(format!("{} more files", count - listed.len()));
-    }
-    listed.join(", ")
 }
 
 async fn find_by_id(

@@ -8,11 +8,14 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use super::OLD_CONTROLLER_MESSAGE;
-use super::list::{self, JsonArrayPrinter, join_limited};
+use super::list::{self, JsonArrayPrinter};
 use super::pairs::{AttributeFilterArgs, has_attribute, listing_filters};
 use crate::api::{InferenceApiClient, json_text};
 use crate::consent::{ConsentArgs, Loss, Recoverable};
 use crate::{printable, show};
+
+/// How many files a message names.
+const MAX_FILES_IN_MESSAGE: usize = 100;
 
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
@@ -161,6 +164,15 @@ async fn find_shared_files(
         }
     }
     Ok(shared)
+}
+
+fn join_limited<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
+    let count = names.len();
+    let mut listed = Vec::from_iter(names.take(MAX_FILES_IN_MESSAGE).cloned());
+    if count > listed.len() {
+        listed.push(format!("{} more files", count - listed.len()));
+    }
+    listed.join(", ")
 }
 
 /// Visits at least the documents that have all attributes, some more than once.

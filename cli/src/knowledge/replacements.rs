@@ -3,19 +3,14 @@
 //! A document belongs to a file if its name is an end of the file's path: `fees.txt` or `retail/fees.txt` for
 //! `/drive/retail/fees.txt`. A name with fewer folders than the file's own could also be another file's, so replacing
 //! that document needs consent. Letters about two patients can have one name, so all attributes must match too.
-//!
-//! A document does not record which folder it came from. Without attributes, only unchanged files suggest that a folder
-//! is the one that was added before, so replacing most of its documents needs consent too.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use anyhow::{bail, ensure};
 use serde_json::{Value, json};
 
 use super::folders::LocalFile;
-use super::list::{self, join_limited};
-use super::pairs;
+use super::{list, pairs};
 use crate::api::{InferenceApiClient, json_text};
 use crate::consent::{ConsentArgs, Loss};
 
@@ -88,72 +83,17 @@ impl ReplacementFinder<'_> {
             let guess = |old| format!("{} with {}", list::describe(old), file.name);
             guesses.extend(file.replaces.as_ref().map(guess));
         }
-
-        let mut effects = Vec::new();
         if !guesses.is_empty() {
-            effects.push(format!(
+            let effect = format!(
                 "replaces documents whose names lack a folder: {}",
                 guesses.join("; ")
-            ));
-        }
-        if !consent.is_given() && count_attributes(self.attributes) == 0 {
-            let unproven = self.find_unproven(files, &certain).await?;
-            if !unproven.is_empty() {
-                effects.push(format!(
-                    "replaces documents that may have come from another folder, as most files differ and no --set tells folders apart: {}",
-                    join_limited(unproven.iter())
-                ));
-            }
-        }
-        if !effects.is_empty() {
-            let loss = Loss::new(effects.join(". It also "));
-            consent.require(loss, as_json).await?;
+            );
+            consent.require(Loss::new(effect), as_json).await?;
         }
 
         let mut unclaimed = stored.searchable;
         unclaimed.retain(|document| !claimed.contains(&json_text(&document["id"])));
         Ok(unclaimed)
-    }
-
-    /// Describes the replacements of each folder in which more than half of the files differ from their documents.
-    /// Only the documents whose ids are in `matched` count.
-    async fn find_unproven(
-        &self,
-        files: &[LocalFile],
-        matched: &HashSet<String>,
-    ) -> anyhow::Result<Vec<String>> {
-        let mut by_folder = BTreeMap::<&Path, Vec<(&LocalFile, &Value)>>::new();
-        for file in files {
-            if let Some(folder) = file.given_folder.as_deref()
-                && let Some(old) = &file.replaces
-                && matched.contains(&json_text(&old["id"]))
-            {
-                by_folder.entry(folder).or_default().push((file, old));
-            }
-        }
-
-        let mut unproven = Vec::new();
-        for versions in by_folder.into_values() {
-            let mut copies_needed = versions.len().div_ceil(2);
-            let mut changed = Vec::new();
-            for (file, old) in versions {
-                let copy = self.find_copy(file, std::slice::from_ref(old)).await?;
-                if copy.is_some() {
-                    copies_needed -= 1;
-                } else {
-                    let old = list::describe(old);
-                    changed.push(format!("{old} with {}", file.path.display()));
-                }
-                // Each comparison may download a document.
-                if copies_needed == 0 {
-                    break;
-                }
-            }
-            if copies_needed > 0 {
-                unproven.extend(changed);
-            }
-        }
-        Ok(unproven)
     }
 
     /// Lets a file replace its only candidate, if it has one.
@@ -173,7 +113,8 @@ impl ReplacementFinder<'_> {
                 list::describe(&old)
             );
         }
-        if count_attributes(&old["attributes"]) > count_attributes(self.attributes)
+        let count = |attributes: &Value| attributes.as_object().map_or(0, serde_json::Map::len);
+        if count(&old["attributes"]) > count(self.attributes)
             && self
                 .find_copy(file, std::slice::from_ref(&old))
                 .await?
@@ -197,7 +138,7 @@ impl ReplacementFinder<'_> {
     /// A folder is compared with the whole knowledge base, and single files are looked up by their names.
     async fn load_documents(&self, files: &[LocalFile]) -> anyhow::Result<StoredDocuments> {
         let wanted = BTreeSet::from_iter(files.iter().flat_map(LocalFile::possible_names));
-        let has_folder = files.iter().any(|file| file.given_folder.is_some());
+        let has_folder = files.iter().any(|file| file.is_from_folder);
         let filters = if has_folder {
             vec![String::new()]
         } else {
@@ -262,8 +203,4 @@ impl StoredDocuments {
             .cloned()
             .partition(|document| json_text(&document["filename"]).len() >= file.name.len())
     }
-}
-
-fn count_attributes(attributes: &Value) -> usize {
-    attributes.as_object().map_or(0, serde_json::Map::len)
 }
