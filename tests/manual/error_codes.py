@@ -1,14 +1,10 @@
-"""Finds the API's error codes in the source, and in the written page that explains them."""
+"""Finds the API's error codes in the source."""
 
 import re
 from pathlib import Path
 
 # A code and its HTTP status. The status is empty if the code is only stored in an object, such as a failed batch.
 Code = tuple[str, str]
-
-
-def in_page(page: Path) -> set[Code]:
-    return set(re.findall(r"(?m)^\| `(\w+)` \|(?: (\d{3}) \|)? \S", page.read_text(encoding="utf-8")))
 
 
 def in_source(root: Path) -> set[Code]:

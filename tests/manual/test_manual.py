@@ -10,9 +10,10 @@ import unittest
 from pathlib import Path
 
 import commands
-import error_codes
+import limits
 import reference
 import settings
+import texts
 from reference import PROGRAMS, REFRESH, ROOT
 
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
@@ -28,10 +29,15 @@ class Reference(unittest.TestCase):
             with self.subTest(file.name):
                 self.assertEqual(file.read_text().splitlines(), text.splitlines(), f"run: {REFRESH}")
 
-    def test_every_error_code_is_explained_with_its_status(self):
-        codes = error_codes.in_source(ROOT)
-        for page in ("docs/reference/errors.md", "docs/zh-CN/reference/errors.md"):
-            self.assertEqual(codes, error_codes.in_page(ROOT / page), f"edit {page}")
+    def test_a_limit_is_read_from_its_constant_or_its_place_in_the_code(self):
+        code = "const SIZE: usize = 32 << 10;\nconst WAIT: Duration =\n    Duration::from_secs(2 * 3_600);\nf(a,\n 9)"
+        for place, unit, expected in (("SIZE", "B", "32 KiB"), ("WAIT", "s", "2 h"), ("f(a, @)", "", "9")):
+            self.assertEqual(limits.shown(limits.evaluate(limits.expression_at(code, place)), unit), expected)
+
+    def test_no_page_is_generated_from_a_source_that_its_wording_does_not_match(self):
+        self.assertRaisesRegex(ValueError, "has 0 times", limits.expression_at, "const NEW: u32 = 1;", "OLD")
+        self.assertRaises(ValueError, limits.evaluate, "MAX_REQUESTS / 2")
+        self.assertRaisesRegex(ValueError, "lacks .'new'.*lacks .'old'", texts.check_complete, "a", ["new"], ["old"])
 
     def test_the_settings_are_those_that_the_daemons_accept(self):
         for daemon in settings.DAEMONS:

@@ -1,8 +1,8 @@
-"""The reference of metrics agrees with what a controller exports.
+"""The metrics that the reference reads from the source are those that a controller exports.
 
     cargo build && python3 tests/manual/test_metrics.py
 
-Names and types are checked for every metric, and labels for those that have a series here, which excludes the GPUs'.
+An idle controller omits some metrics, and has no series, and so no labels, for others, such as the GPUs'.
 """
 
 import json
@@ -15,9 +15,9 @@ import unittest
 from contextlib import contextmanager
 from pathlib import Path
 
+import metrics
 from reference import PROGRAMS, ROOT
 
-PAGES = ("docs/reference/metrics.md", "docs/zh-CN/reference/metrics.md")
 # Generous, for a busy machine.
 LIMIT_S = 180
 
@@ -25,49 +25,26 @@ LIMIT_S = 180
 class Metrics(unittest.TestCase):
     maxDiff = None
 
-    def test_both_languages_list_the_same(self):
-        self.assertEqual(*map(listed, PAGES))
-
     def test_the_page_lists_what_a_controller_exports(self):
         with two_sites() as socket:
             command = [PROGRAMS / "izar", "--socket", socket, "metrics"]
             text = subprocess.check_output(command, env={}, encoding="utf-8", timeout=LIMIT_S)
-        rows = listed(PAGES[0])
-        found = {name: (kind, labels_in(text, name)) for name, kind in re.findall(r"(?m)^# TYPE (\w+) (\w+)", text)}
-        found = declared() | found
+        listed = metrics.in_source(ROOT)
+        exported = re.findall(r"(?m)^# TYPE (\w+) (\w+)", text)
 
-        self.assertEqual(set(rows), set(found), f"edit {' and '.join(PAGES)}")
-        for name, (kind, labels) in found.items():
-            listed_kind, listed_labels = rows[name]
+        self.assertIn(("izar_raft_leader", "gauge"), exported)
+        for name, kind in exported:
             with self.subTest(name):
-                self.assertEqual(listed_kind, kind)
-                if labels is not None:
-                    self.assertEqual(listed_labels, labels)
-
-
-def listed(page):
-    """The type and the labels of each metric in a page's tables."""
-    rows = re.findall(r"(?m)^\| `(\w+)` \| (\w+) \|([^|]*)\| \S", (ROOT / page).read_text(encoding="utf-8"))
-    return {name: (kind, set(re.findall(r"`(\w+)`", labels))) for name, kind, labels in rows}
+                self.assertIn(name, listed)
+                self.assertEqual(listed[name].kind, kind)
+                self.assertIn(f"# HELP {name} {listed[name].help}\n", text)
+                self.assertIn(labels_in(text, name), (None, set(listed[name].labels)))
 
 
 def labels_in(text, name):
     """The labels of a metric's first series, or None if it has none."""
     series = re.search(rf"(?m)^{name}(?:_count)?[{{ ].*", text)
     return set(re.findall(r'(\w+)="', series[0])) if series else None
-
-
-def declared():
-    """Reads from the source what an idle controller may omit: families before their first event, and optional parts."""
-    files = (file for file in (ROOT / "controller").rglob("*.rs") if "tests" not in (file.stem, file.parent.name))
-    source = "".join(file.read_text(encoding="utf-8").partition("#[cfg(test)]\nmod tests {")[0] for file in files)
-    found = {}
-    for name, labels, maker in re.findall(r'(?s)Family::register\(\s*\w+,\s*"(\w+)".*?&\[(.*?)\],[\s|]*(\w+)', source):
-        suffix, kind = ("_total", "counter") if maker == "Counter" else ("", "histogram")
-        found[name + suffix] = (kind, set(re.findall(r"\w+", labels)))
-    for name, kind in re.findall(r'(?s)\.register_(?:scalar|labeled)\(\s*"(izar_\w+)".*?Kind::(\w+)', source):
-        found[name] = (kind.lower(), None)
-    return found
 
 
 @contextmanager

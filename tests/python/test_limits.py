@@ -1,6 +1,6 @@
 """Holds a cluster to docs/limits.md. Every number comes from that page. `tests/stories/limits.rs` runs this.
 
-To add a limit, add its row to both pages, and its name to one place here:
+To add a limit, add its row to tests/manual/texts/limits.toml, generate the pages, and add its name to one place here:
 
 - EXACT, if one call can send input of any size. The limit itself must pass, and one more must be refused.
 - NAMED, if the error names the limit, but input at the limit is costly or cannot be sized exactly.

@@ -75,7 +75,7 @@ def worker_states() -> list[str]:
 
 
 def refusals() -> set[str]:
-    """The reasons for closing a connection, and the error codes. tests/manual compares their page with the source."""
+    """The reasons for closing a connection, and the error codes. tests/manual generates their page from the source."""
     of_connections = re.findall(r'\.with_labels\(&\["(\w+)"\]\)', rust_in("controller/api"))
     page = (ROOT / "docs/reference/errors.md").read_text(encoding="utf-8")
     codes = re.findall(r"(?m)^\| `(\w+)` \| \d{3} \|", page)
