@@ -13,8 +13,8 @@ from tests.bench.routing.prompts import json_text, passage
 from tests.bench.routing.wire import LOOPBACK, READ_BYTES
 
 PROMPT_TOKENS = 20
-# More than any measurement reads.
-ENDLESS_TOKENS = 100_000
+# More than a measurement reads, but few enough for builds that reserve memory for all of them.
+ENDLESS_TOKENS = 10_000
 LONE_STREAM_TOKENS = 100
 # Streams under load are read in sweeps. A reader that woke for each token would need more CPU time than the gateway.
 SWEEP_INTERVAL_S = 0.25
