@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::checks::quota;
 use crate::commands;
 use crate::faults::{self, Fault};
 use crate::kernel::{disk, net};
@@ -20,6 +21,7 @@ const BRANCHES: &[&str] = &[
     faults::OVERLOADED_START,
     sick::HANDS_OVER,
     operator::restore::INTERRUPTED,
+    quota::BUDGET_RENEWED,
     "storage or state failed, the process ends",
     "the log is slow to record the commit index",
     "no leader; the cluster cannot commit changes",

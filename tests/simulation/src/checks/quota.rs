@@ -20,6 +20,8 @@ use crate::kernel;
 use crate::ledger::{Spending, Told, ledger};
 use crate::trace::{self, fail};
 
+pub const BUDGET_RENEWED: &str = "a budget that was used in one month serves in the next";
+
 /// The calls that a meter allows in its period.
 pub const QUOTA: usize = 8;
 /// What each of them reserves and uses.
@@ -141,7 +143,7 @@ async fn spend(controller: Controller, meter: usize) -> anyhow::Result<Answer> {
     let spent = ledger().known_spending(meter, day);
     let month_before = CalendarDay(day.0 - 100);
     if spent == 1 && is_monthly(meter) && ledger().known_spending(meter, month_before) > 0 {
-        trace::count("BudgetRenewed");
+        trace::count(BUDGET_RENEWED);
     }
     if spent > QUOTA && !is_long_over(day) {
         fail(format_args!(
