@@ -112,12 +112,6 @@ export function audit(state) {
     { class: "card stack filters" },
     () => show([queryOf({ ...filters, limit })]),
     grid({ since, until, day }),
-    muted(
-      t(
-        "Days and times are in {0}, your browser's time zone. Bills use the tenant's, and a date in izar audit means UTC.",
-        new Intl.DateTimeFormat().resolvedOptions().timeZone,
-      ),
-    ),
     grid(common),
     more(rare, t("More filters")),
     h(
@@ -127,6 +121,7 @@ export function audit(state) {
       button(t("Sum by end user"), () => asking.reportValidity() && show([queryOf(filters)], true)),
       exporting(t("Export matches (CSV)"), saveMatches),
       exporting(t("Export the period, signed"), (query) => saveSigned(checkedForSigning(query))),
+      muted(t("Times are in {0}.", new Intl.DateTimeFormat().resolvedOptions().timeZone)),
       h("div", { class: "inline" }, limit.element),
     ),
   );

@@ -219,8 +219,6 @@ export default {
   "Quotas reset at midnight there": "配额在该时区的零点重置",
   "Daily quotas reset on {0}.": "每日配额将于 {0} 重置。",
   "Days": "按日",
-  "Days and times are in {0}, your browser's time zone. Bills use the tenant's, and a date in izar audit means UTC.":
-    "日期和时间按浏览器的时区（{0}）计算。账单按租户的时区计算，izar audit 命令中的日期则按 UTC 计算。",
   "Days follow each tenant's time zone. Choose a name under Totals to see only its usage.":
     "日期按各租户的时区计算。点击“汇总”中的名称，可只看它的用量。",
   "Deadline (ms)": "截止时间（ms）",

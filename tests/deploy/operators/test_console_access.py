@@ -260,7 +260,7 @@ class Access(Single):
         user.fill({"Event": "", "Site": ""})
         user.press("Search")
         expect(user.page.locator(".notice")).to_have_count(0)
-        expect(user.front.get_by_text(re.compile("Days and times are in Asia/(Kolkata|Calcutta)"))).to_be_visible()
+        expect(user.front.get_by_text(re.compile("Times are in Asia/(Kolkata|Calcutta)"))).to_be_visible()
         self.assertIn(records[0]["record"], self.export_signed(user, "whole"))
 
     def export_signed(self, user, name):
