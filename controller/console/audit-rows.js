@@ -25,8 +25,8 @@ export function rowTable(rows, tools) {
     [
       [t("Time"), (row) => [localTime(row.at_ms).replace("T", " "), muted(`${row.site} #${row.seq}`)], "stamp"],
       [t("Event"), (row) => [badge(row.kind), code(row.records.map((one) => h("div", null, one.event)))]],
-      [t("Project and key"), (row) => [row.project, code(row.key), row.address && muted(row.address)]],
-      [t("Model and end user"), (row) => [row.model, code(row.user?.slice(0, USER_DIGITS))]],
+      [t("Project and key"), (row) => [row.project, code(row.key), row.address && muted(row.address)], "wrap"],
+      [t("Model and end user"), (row) => [row.model, code(row.user?.slice(0, USER_DIGITS))], "wrap"],
       [t("Status"), (row) => row.status, "number"],
       [t("Tokens"), (row) => row.tokens && tokenLines(row.tokens), "number"],
       [t("Detail"), details, "text"],
