@@ -107,7 +107,7 @@ EXACT = {
     "documents to rerank": ("{}", lambda t, n: t.ask("rerank", query="a", documents=words(n))),
     "name of an end user": ("1 to {}", lambda t, n: t.chat(user="x" * n)),
     "Idempotency-Key": ("1 to {}", lambda t, n: t.post(CHAT, chat(), {"Idempotency-Key": "x" * n})),
-    "X-Izar-Deadline-Ms": ("1 to {}", lambda t, n: t.post(CHAT, chat(), {"X-Izar-Deadline-Ms": str(n)})),
+    "longest X-Izar-Deadline-Ms": ("1 to {}", lambda t, n: t.post(CHAT, chat(), {"X-Izar-Deadline-Ms": str(n)})),
     "body of a background request": (
         "limit of {} bytes",
         lambda t, n: t.post("/v1/responses", b'{"model":"none","input":"a","background":true}'.ljust(n)),
