@@ -69,7 +69,9 @@ class TokenFlood(Cluster):
 
     def processes(self):
         [deployment] = self.izar("models list")["deployments"]
-        daemons = {one["role"]: one["pid"] for one in json.loads(self.file.read_text())["processes"]}
+        # The ready file lists workers only after a delay.
+        listed = json.loads(self.file.read_text())["processes"]
+        daemons = {one["role"]: one["pid"] for one in listed if one["role"] != "worker"}
         return daemons | {"workers": [one["pid"] for one in deployment["workers"]]}
 
     def test_no_agent_is_given_up_and_every_admitted_answer_ends_whole(self):
