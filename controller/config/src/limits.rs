@@ -22,7 +22,7 @@ pub struct ApiLimits {
     /// A client that has sent nothing does not count. Default: half of the processors, so that
     /// running answers continue.
     pub handshakes: usize,
-    /// Milliseconds from accepting a connection to the end of its TLS handshake. Default 5000.
+    /// Milliseconds from accepting a connection to the end of its TLS handshake. Default 15000.
     /// A PROXY header before it may take as long again.
     pub handshake_ms: u64,
     /// Milliseconds for the head of an HTTP/1.1 request to arrive, from its first byte or from the
@@ -101,7 +101,7 @@ impl Default for ApiLimits {
             handshakes: std::thread::available_parallelism()
                 .map_or(1, usize::from)
                 .div_ceil(2),
-            handshake_ms: 5_000,
+            handshake_ms: 15_000,
             header_ms: 15_000,
             header_bytes: 32 << 10,
             body_bytes: 4 << 20,
