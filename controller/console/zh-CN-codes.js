@@ -61,7 +61,7 @@ export const CODES = {
   rate_limit_exceeded: "API Key 或项目的并发数、每秒请求数超限。降低频率后重试。",
   replicas_full: "所有模型副本都已满载。稍后重试；持续出现时增加模型副本。",
   server_error: "服务器处理失败。请重试；持续出现时联系运维人员。",
-  stopping: "控制器正在停止。向其他控制器重试。",
+  stopping: "控制器正在停止。向其他控制器重试或续传。",
   storage_full: "租户的存储空间已满。请删除文件或会话。",
   storage_unavailable: "该控制器无法读取已保存的内容或使用检索索引。向其他控制器重试；持续出现时执行 izar doctor。",
   too_many_requests: "文件中的请求过多。拆分文件。",

@@ -581,13 +581,11 @@ fn parse_max_tokens(
     } else {
         1
     };
-    match u64::try_from(value) {
-        Ok(value) if value >= min => Ok(Some(value)),
-        _ => Err(Error::invalid(
-            name,
-            format!("`{name}` is {value}; it must be at least {min}"),
-        )),
+    if value < min {
+        let message = format!("`{name}` is {value}; it must be at least {min}");
+        return Err(Error::invalid(name, message));
     }
+    Ok(Some(value.try_into().unwrap_or(u64::MAX)))
 }
 
 /// OpenAI's default for `max_tokens` of completions. Without a limit, a base model might never end.

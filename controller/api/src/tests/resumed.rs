@@ -50,6 +50,9 @@ async fn a_repeated_request_resumes_its_stream_after_any_event() {
         (409, "unknown_stream"),
         "{forged:?}"
     );
+    let beyond = format!("{}-9", ids[7].strip_suffix("-8").unwrap());
+    let beyond = world.chat_after(&beyond, KEY, "say", options.clone()).await;
+    assert!(beyond.body.contains("unknown_stream"), "{beyond:?}");
     let whole = world.chat_after(ids[0], KEY, "say", json!({})).await;
     assert_eq!(whole.status, 400, "{whole:?}");
     assert_eq!(world.closed(1).await.len(), 1, "one turn, recorded once");

@@ -157,6 +157,12 @@ impl ClientSink {
         matches!(self, ClientSink::Streaming(stream) if stream.event_counts[choice] < stream.cursor.received_events[choice])
     }
 
+    /// Whether the client claims more events than a choice has, whose text is complete.
+    pub fn is_beyond_end(&self, choice: u32) -> bool {
+        let choice = choice as usize;
+        matches!(self, ClientSink::Streaming(stream) if stream.event_counts[choice] + 1 < stream.cursor.received_events[choice])
+    }
+
     /// Discards the text of a choice. Returns false if some of it was sent.
     pub fn try_discard_text(&mut self, choice: u32) -> bool {
         match self {

@@ -535,6 +535,9 @@ impl<'a> TokenPump<'a> {
         }
         choice.source = ChoiceEventSource::Ended;
         let choice_index = choice.index;
+        if client.is_beyond_end(choice_index) {
+            return Some(PendingTurnOutcome::Failed(Error::UnknownStream));
+        }
         client.set_vectors(choice_index, choice.generation.vectors.take());
         if let JobTask::Transcribe(_) = self.request.job_spec.task {
             client.set_transcript_tokens(choice_index, choice.generation.tokens_from_workers());

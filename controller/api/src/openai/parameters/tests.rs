@@ -442,6 +442,10 @@ fn values_that_mean_not_set_on_other_servers_mean_the_same_here() {
     );
     let completion = |body| of(CompletionKind::Completion, body).unwrap().max_tokens;
     assert_eq!(
+        completion(r#"{"max_tokens": 18446744073709551616}"#),
+        Some(u64::MAX)
+    );
+    assert_eq!(
         (completion("{}"), completion(r#"{"max_tokens": -1}"#)),
         (Some(16), None)
     );
