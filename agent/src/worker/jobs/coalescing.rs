@@ -14,8 +14,9 @@ pub const MIN_COALESCED_ANSWERS: usize = 64;
 /// The interval grows with the load, so that a worker causes about 4,000 events a second.
 const INTERVAL_PER_ANSWER: Duration = Duration::from_micros(250);
 
-/// Text that arrives this often still seems to flow.
-const MAX_INTERVAL: Duration = Duration::from_millis(60);
+/// Text that arrives this often still seems to flow. A limit near the time of a loaded engine's step would leave almost
+/// nothing to send together, just when the cores are scarce.
+const MAX_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The connections send only once the woken readers have run. Behind thousands, the agent would seem dead. This many
 /// stay in the queue of Tokio's thread; what overflows it waits far longer.
