@@ -6,7 +6,6 @@ Site a has three controllers and two agents. Site b has one of each, so it gets 
 """
 
 import re
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -97,7 +96,7 @@ def use_the_new_level(sites: "Sites") -> None:
         sites.assert_old_controller_is_refused("a-c3")
         # A member that copies the state must get the digest of those that have applied the log.
         (sites.folder / "a-c3").rename(sites.folder / "lost")
-        sites.launch("a-c3", PROGRAMS)
+        sites.start("a-c3", programs=PROGRAMS)
         sites.wait_until_serving("a")
     sites.assert_same_data()
     for node in CONTROLLERS["a"]:
@@ -129,8 +128,7 @@ class Sites(Testbed):
         self.izar(f"pki issue --cluster fixture --out tls --role agent --site a --node {second}")
         (self.folder / f"{second}.toml").write_text((self.folder / f"{first}.toml").read_text().replace(first, second))
 
-        for node in NODES:
-            self.launch(node, self.old)
+        self.start(*NODES, programs=self.old)
         self.wait_for_partner("a-c1")
         self.until("the release's level", lambda: self.admin("level")["usable"] == OLD_LEVEL)
         self.key: str = self.admin("keys create")["key"]
@@ -145,14 +143,6 @@ class Sites(Testbed):
         self.controls = Controls(self, self.key)
         self.load = Load(self, self.key)
         self.callback(self.load.stop)
-
-    def launch(self, node: str, programs: Path) -> None:
-        program = programs / ("izar-controller" if node in ALL_CONTROLLERS else "izar-agent")
-        line = [str(program), "--config", str(self.folder / f"{node}.toml"), "--stdin-lifeline"]
-        with (self.folder / f"{node}.log").open("ab") as log:
-            self.daemons[node] = subprocess.Popen(
-                line, cwd=self.folder, env=self.environment, stdin=subprocess.PIPE, stdout=log, stderr=log
-            )
 
     def replace(self, node: str, programs: Path) -> None:
         """Restarts a node with other programs."""
@@ -189,12 +179,12 @@ class Sites(Testbed):
         with self.load.avoiding(node):
             self.stop(node)
             (self.folder / node).rename(self.folder / f"lost-{node}")
-            self.launch(node, programs)
+            self.start(node, programs=programs)
             self.wait_until_serving("a")
 
     def restart(self, node: str, programs: Path) -> None:
         self.stop(node)
-        self.launch(node, programs)
+        self.start(node, programs=programs)
         self.restarts += 1
         self.wait_until_serving(site=node[0])
 
