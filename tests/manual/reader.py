@@ -41,6 +41,8 @@ READS = re.compile(
 SHOWS_FAILURE = re.compile(r"(?m)^(izar[\w-]*: (?!warning|note)|FAILURE |the object store fails)")
 # Which of a worker's states `deploy --wait` sees depends on timing.
 PROGRESS = re.compile(r"(?m)(^\S+\.\d+ on \w+: .*\n)+")
+# A model that loads at once may serve before `deploy` has returned.
+STARTING = re.compile(r"(?m) is starting( .*); see izar models list$")
 # The verdict of `izar status` also judges this machine, for example by its free disk.
 VERDICT = re.compile(r"(?m)^Healthy(: .*)")
 SYSTEM_PATH = r"(?<![\w./])/(?:etc|srv|var|opt)/"
@@ -90,7 +92,8 @@ class Reader(unittest.TestCase):
         self.steps = [step for step in steps(self.text) if self.has_server or not NEEDS_SERVER.match(step.code)]
         self.assertTrue(self.steps)
         for step in self.steps:
-            step.output = step.output and VERDICT.sub(r"…\1…", PROGRESS.sub("…\n", step.output))
+            for varying, wildcards in ((PROGRESS, "…\n"), (STARTING, r" …\1…"), (VERDICT, r"…\1…")):
+                step.output = step.output and varying.sub(wildcards, step.output)
 
     def follow(self, until: str | None = None) -> None:
         """Runs the remaining steps, or stops before the first later one that contains `until`."""

@@ -56,7 +56,8 @@ class DeployFromHub(Cluster):
     def test_chat_takes_an_address_and_suggests_the_owner(self):
         self.assertIn("the same command resumes", self.typed(f"models deploy {MODEL}").stderr)
         chat = f"chat --endpoint {self.ready['endpoint']} --ca {self.ready['ca']} --key {self.ready['key']}"
-        chat += " --once Hi --temperature 0 --max-tokens 1 --json --model"
+        # An empty answer is a failure. After this prompt, the tiny model is far from choosing its end token.
+        chat += " --once 1 --temperature 0 --max-tokens 1 --json --model"
         answer = self.typed(f"{chat} https://huggingface.co/{MODEL}/discussions/3").stdout
         self.assertEqual(json.loads(answer)["model"], MODEL)
         self.assertIn(f"did you mean {MODEL}?", self.typed(f"{chat} Tiny", 1).stderr)
